@@ -26,7 +26,7 @@ use crate::{
     doctor::NodeCheckArguments,
     explain::ExplainArguments,
     findings::{FindingsArguments, FlakyArguments},
-    login::{LoginArguments, scope::LogoutArguments},
+    login::{LoginArguments, logout::LogoutArguments},
     run::arguments::RunArguments,
     status::StatusArguments,
 };
@@ -64,7 +64,7 @@ impl ClientCommand {
     pub fn run(self) -> anyhow::Result<ExitCode> {
         match self {
             Self::Login(arguments) => login::log_in(&arguments)?,
-            Self::Logout(arguments) => login::scope::log_out(&arguments)?,
+            Self::Logout(arguments) => login::logout::log_out(&arguments)?,
             Self::Status(arguments) => status::run(&arguments)?,
             Self::Get => login::credential_helper::run()?,
             Self::Run(arguments) => return Ok(run::run(&arguments)),

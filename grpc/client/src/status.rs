@@ -1,7 +1,7 @@
 //! `ringforge status`: the node that commands use, and what it lets this caller do.
 
 use crate::{
-    login::{cross_build::NO_EXECUTOR_LINE, scope},
+    login::{cross_build::executor_line, scope},
     node_client::{
         self, NodeArguments,
         capabilities::{Capabilities, UNSETTLED_TEXT},
@@ -47,8 +47,9 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let url = hide_user(&connect_settings(node, tls)?.url);
     let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
     let saved = SavedLogin::for_node(node)?;
-    let settings = saved.as_ref().and_then(|login| login.bazel_file().ok());
-    let is_cache_only = settings.is_some_and(|file| has_line(&file, NO_EXECUTOR_LINE));
+    let is_cache_only = saved.as_ref().is_some_and(|login| {
+        login.bazel_file().is_ok_and(|file| has_line(&file, &executor_line(&login.node)))
+    });
     let login = match saved {
         Some(login) => format!("Bazel uses it {}", scope::describe(&login)),
         None => {

@@ -9,7 +9,9 @@ mod current {
         io,
         os::{
             fd::AsFd,
-            unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt, PermissionsExt},
+            unix::fs::{
+                DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown,
+            },
         },
         path::Path,
     };
@@ -26,6 +28,20 @@ mod current {
 
     pub(crate) fn create_private_directories(path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    }
+
+    /// Creates a directory in which all users of its parent can write, such as root in a container
+    /// and the owner of a checkout.
+    pub(crate) fn create_directory_like_parent(path: &Path) -> io::Result<()> {
+        if path.is_dir() {
+            return Ok(());
+        }
+        let parent = fs::metadata(path.parent().unwrap_or(path))?;
+        fs::create_dir(path)?;
+        // Only root may do this, and some shared file systems have neither owners nor modes.
+        let _ = chown(path, Some(parent.uid()), Some(parent.gid()));
+        let _ = fs::set_permissions(path, parent.permissions());
+        Ok(())
     }
 
     /// Whether standard input is a terminal or /dev/null.
@@ -46,7 +62,10 @@ mod current {
         path::Path,
     };
 
-    pub(crate) use std::fs::create_dir_all as create_private_directories;
+    pub(crate) use std::fs::{
+        create_dir_all as create_directory_like_parent,
+        create_dir_all as create_private_directories,
+    };
 
     pub(crate) fn symlink(target: &str, path: &Path) -> io::Result<()> {
         let target = target.replace('/', "\\");

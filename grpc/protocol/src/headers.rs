@@ -11,6 +11,8 @@ pub const ROLE_HEADER: &str = "ringforge-role-bin";
 pub const PAGES_HEADER: &str = "ringforge-pages";
 /// In the same response: an executor has persistent workers.
 pub const PERSISTENT_WORKERS_HEADER: &str = "ringforge-persistent-workers";
+/// In the same response: the node downloads files for its clients.
+pub const DOWNLOADS_HEADER: &str = "ringforge-downloads";
 /// A trailer of GetCapabilities: the node offers execution, but knows no executor yet.
 pub const PROVISIONAL_HEADER: &str = "ringforge-provisional";
 

@@ -11,6 +11,8 @@ pub struct BazelFlags {
     pub url: String,
     pub executes: bool,
     pub instance: Option<String>,
+    /// Whether the node downloads the build's dependencies.
+    pub downloads: bool,
     /// Whether the caller may not store results.
     pub is_read_only: bool,
     /// The CA, the client's certificate and its key.
@@ -39,6 +41,8 @@ impl BazelFlags {
         let [ca, certificate, key] = self.tls_files.each_ref().map(Option::as_deref);
         let flags = [
             flag(if self.executes { "remote_executor" } else { "remote_cache" }, Some(&self.url)),
+            flag("experimental_remote_downloader", self.downloads.then_some(&self.url)),
+            self.downloads.then(|| "--experimental_remote_downloader_local_fallback".to_owned()),
             flag("remote_instance_name", self.instance.as_deref()),
             self.is_read_only.then(|| "--noremote_upload_local_results".to_owned()),
             flag("tls_certificate", ca),
@@ -78,6 +82,7 @@ impl BazelFlags {
         [
             "--remote_executor=",
             "--remote_cache=",
+            "--experimental_remote_downloader=",
             "--bes_backend=",
             "--bes_results_url=",
             "--jobs=auto",

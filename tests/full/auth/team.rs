@@ -268,18 +268,20 @@ fn each_workspace_uses_its_own_login() {
     let address = format!("localhost:{}", first.node.port());
     for (command, printed, callers) in [
         ("cd a/sub; ringforge login <~/admin", "another checkout", "admin - -"),
-        ("cd a; ringforge login <~/one", "bazel shutdown", "one - -"),
+        ("cd a; ringforge login <~/one", "as token:one", "one - -"),
         ("cd c; ! true | ringforge login", "pass an invitation", "one - -"),
         ("cd c; ! ringforge login '' </dev/null", "pass an invitation", "one - -"),
         ("ringforge login --bazelrc b/.bazelrc <two", "through", "one two -"),
         ("! ringforge login <one", "would take over", "one two -"),
         ("cd b; ringforge login </dev/null", "another checkout", "one two -"),
         ("cd c; ! ringforge login </dev/null", "one of your nodes", "one two -"),
-        ("cd c; ringforge login <~/ci", "for every project", "ci two ci"),
+        ("cd c; ringforge login <~/ci", "for this CI job", "one two ci"),
+        ("cd c; ringforge logout; rm -r .ringforge", "Logged out", "one two -"),
+        ("cd c; ringforge login --all-projects <~/ci", "for every project", "ci two ci"),
         ("cd b; ringforge status", "Every other project", "ci two ci"),
         ("! ringforge login --bazelrc c/.bazelrc <two", "would override", "ci two ci"),
         ("cd a; ringforge login --this-project <~/one", "another checkout", "one two -"),
-        ("cd a; ringforge login <~/ci", "another checkout", "ci two -"),
+        ("cd a; ringforge login <~/ci", "for this CI job", "ci two -"),
         ("cd a; ringforge login <~/one", "another checkout", "one two -"),
         (
             &format!("cd c; echo 6.5.0 >.bazelversion; ringforge login {address}"),
@@ -312,4 +314,107 @@ fn each_workspace_uses_its_own_login() {
     ]);
     let curl = format!("curl -sSf --no-alpn --cacert ringforge-config/ca.pem https://{address}");
     assert!(laptop.run(&format!("{curl}/setup/ca.pem")).contains("BEGIN CERTIFICATE"));
+}
+
+#[test]
+fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
+    let team = Team::start(&[]);
+    let runner = &team.shell;
+    runner.run(
+        "for name in one two; do ringforge invite $name >$name; done\n\
+         mkdir -p a/x/y b/.git b/sub c container; touch {a,a/x/y,b/sub,c}/MODULE.bazel",
+    );
+    let request = format!(r#"{{"uri": "https://localhost:{}/a"}}"#, team.node.port());
+    let callers = format!(
+        "for place in a a/x/y b/sub c; do \
+         token=$(cd ~/$place; echo '{request}' | ringforge get 2>&1 | \
+         grep -o 'rf_[^\"]*' || echo none)\n\
+         (cd; grep -l $token one two || echo -); done | xargs"
+    );
+    for (command, printed, expected) in [
+        ("cd a; ringforge login <~/one", "for this CI job", "one one - -"),
+        ("cd b; ringforge login <~/two", "for this CI job", "one one two -"),
+        ("cd c; ringforge logout", "not logged in", "one one two -"),
+        ("cd a; HOME=~/container ringforge login <~/two", "token:two", "one one two -"),
+        ("cd a; HOME=~/container ringforge logout", "Logged out", "one one two -"),
+        ("cd a; CI_JOB_ID=1 ringforge login <~/two", "token:two", "two two two -"),
+        ("export CI_JOB_ID=1; ringforge status", "token:two", "two two two two"),
+        ("cd a; export CI_JOB_ID=2; ! ringforge status", "another CI job", "- - two -"),
+        ("cd a; CI_JOB_ID=2 ringforge logout", "not logged in", "two two two -"),
+        ("cd b/sub; ringforge logout", "Logged out", "two two - -"),
+        ("cd a; ringforge logout; ls ~/.config/ringforge/jobs", "Logged out", "- - - -"),
+        ("ringforge login <~/one", "All jobs of this Unix user", "one one one one"),
+    ] {
+        let output = runner.run(&format!("export CI=true; {command}\n{callers}"));
+        assert!(output.contains(printed), "{command}: {output}");
+        assert!(output.lines().any(|line| line == expected), "{command}: {output}");
+    }
+}
+
+#[test]
+fn a_container_leaves_the_login_of_a_shared_checkout_alone() {
+    let team = Team::start(&[]);
+    let output = team.shell.run(
+        "ringforge invite guest >guest; mkdir work container; cd work; touch MODULE.bazel\n\
+         ringforge login <~/admin; cp .ringforge/bazelrc ~/before\n\
+         for word in login status logout; do HOME=~/container ringforge $word <~/guest; done\n\
+         cmp .ringforge/bazelrc ~/before; ! grep ringforge/bazelrc ~/container/.bazelrc\n\
+         ringforge status | grep token:admin",
+    );
+    assert_eq!(output.matches("token:guest").count(), 2, "{output}");
+}
+
+#[test]
+fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
+    let team = Team::start(&[]);
+    let node = format!("grpcs://localhost:{}", team.node.port());
+    let own = format!("build --remote_cache={node} --remote_header=x-proxy=a");
+    let policy = "startup --invocation_policy=\nbuild --bes_header=key=secret";
+    team.shell.write("work/MODULE.bazel", "");
+    team.shell.write("work/tools/rc", "\ntest --remote_executor old");
+    for (bazelrc, said, conflict) in [
+        ("build --jobs=2 --remote_cache=\nbuild:local --bes_backend=", "", ""),
+        (&own, "", ""),
+        ("common --remote_http_cache=http://old", "overrides: --remote_cache (.bazelrc:1).", ""),
+        ("import %workspace%/tools/rc", "overrides: --remote_executor (tools/rc:2).", ""),
+        ("build --config=a\ncommon:a --bes_backend=old", "--bes_backend (.bazelrc:2)", "=a "),
+        ("build --remote_header=key=secret", "command line: --remote_header (.bazelrc:1).", ""),
+        (policy, "", "--bes_header (.bazelrc:2) would also apply to this node"),
+        ("info --remote_cache=old", "overrides: --remote_cache (.bazelrc:1).", ""),
+        (
+            "build:ci --config=rbe\nbuild:rbe --remote_executor=old",
+            "",
+            "--config=rbe overrides the login with --remote_executor (.bazelrc:2)",
+        ),
+    ] {
+        team.shell.write("work/.bazelrc", bazelrc);
+        let login = team.shell.run("cd work; ringforge login <~/admin 2>~/warnings");
+        assert!(
+            login.contains(said) && login.contains("(.bazelrc") == said.contains("(.bazelrc"),
+            "{bazelrc}\n{login}"
+        );
+        for command in ["cat warnings", "cd work; ringforge doctor --node"] {
+            let output = team.shell.run(command);
+            assert!(output.contains(conflict) && !output.contains("secret"), "{bazelrc}\n{output}");
+            assert_eq!(output.contains("rc:"), !conflict.is_empty(), "{bazelrc}\n{output}");
+        }
+    }
+    // Lines that a later commit brings.
+    team.shell.write("work/.bazelrc", "test --remote_cache=old\nbuild --remote_header=a=b");
+    let output = team.shell.run("cd work; ringforge doctor --node");
+    let conflicts =
+        ["--remote_cache (.bazelrc:1) instead of", "--remote_header (.bazelrc:2) would"];
+    ringforge_tests::assert_contains(&output, &conflicts);
+}
+
+#[test]
+fn a_login_prints_the_lines_for_buck2_and_pants() {
+    let team = Team::start(&[]);
+    let output = team.shell.run("touch .buckconfig pants.toml; ringforge login <admin");
+    let address = format!("localhost:{}", team.node.port());
+    let lines =
+        [format!("cas_address = {address}\n"), format!("_store_address = \"grpcs://{address}\"\n")];
+    assert!(lines.iter().all(|line| output.contains(line)), "{output}");
+    let token = team.shell.run("cat admin");
+    assert!(!output.contains(token.trim().rsplit('/').next().unwrap()), "{output}");
 }

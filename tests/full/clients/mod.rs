@@ -8,6 +8,7 @@ mod executors;
 mod first_build;
 mod javascript;
 mod jvm;
+mod login;
 mod single_sign_on;
 mod team;
 

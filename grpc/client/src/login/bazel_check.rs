@@ -1,6 +1,7 @@
 //! Finds what keeps Bazel from using a login that works for this binary.
 
 use crate::{
+    login::project_flags::ProjectFlags,
     node_client::{credentials::variable, saved_login::SavedLogin, workspace::find_workspace},
     system::System,
     system_calls::mode_of,
@@ -43,6 +44,11 @@ pub(crate) fn find_bazel_problems(login: &SavedLogin) -> Vec<(String, &'static s
     if let Some(file) = files.find(|file| !file.as_os_str().is_ascii()) {
         let text = format!("Bazel may fail to open {}, whose path is not ASCII", file.display());
         problems.push((text, "if so, copy it elsewhere, and log in with --ca, --cert or --key"));
+    }
+    if let Some(root) = find_workspace()
+        && let Ok(flags) = ProjectFlags::read(login, &root)
+    {
+        problems.extend(flags.conflicts());
     }
     problems
 }

@@ -21,8 +21,10 @@ use std::{
 };
 use tonic::transport::Uri;
 
-/// A running Bazel server uses a new login after this time, instead of half an hour.
+/// A running Bazel server asks again after this time, instead of half an hour.
 const CACHED_FOR: Duration = Duration::from_secs(60);
+/// The server may outlive a CI job that was killed, and the next job must not get its token.
+const CACHED_FOR_JOB: Duration = Duration::from_secs(3);
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Deserialize)]
@@ -34,7 +36,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let request = serde_json::from_reader(io::stdin().take(REQUEST_BYTES_MAX));
     let Request { uri } =
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
-    let saved = SavedLogin::all().into_iter().map(|login| login.node);
+    let job = SavedLogin::of_job();
+    let cached_for = if job.is_some() { CACHED_FOR_JOB } else { CACHED_FOR };
+    let saved = job.into_iter().chain(SavedLogin::all()).map(|login| login.node);
     let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
     let headers = match nodes.find(|node| is_request_to(node, &uri)) {
         Some(node) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
@@ -45,7 +49,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     };
     let headers: BTreeMap<_, _> =
         headers.into_iter().map(|(name, value)| (name, [value])).collect();
-    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + CACHED_FOR).to_string();
+    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + cached_for).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
 }
 

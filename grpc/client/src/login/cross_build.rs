@@ -12,9 +12,7 @@ use tonic::Code;
 /// For Bazel's `--config`.
 const LINUX_CONFIG: &str = "ringforge-linux";
 /// The part of it that is among the settings of the login, and so ends with that.
-pub(super) const EXECUTOR_CONFIG: &str = "ringforge-executors";
-/// Among the settings of such a login, because the project may name an executor itself.
-pub(crate) const NO_EXECUTOR_LINE: &str = "build --remote_executor=";
+const EXECUTOR_CONFIG: &str = "ringforge-executors";
 /// The platform in the file that [`ExecutorCpu::build_file`] makes.
 const PLATFORM_LABEL: &str = "//.ringforge:linux";
 
@@ -74,6 +72,11 @@ pub(super) fn advice(cpu: Option<ExecutorCpu>, is_for_workspace: bool) -> String
                     workspace.\n"
             .to_owned(),
     }
+}
+
+/// Among the settings of such a login.
+pub(crate) fn executor_line(node: &str) -> String {
+    format!("common:{EXECUTOR_CONFIG} --remote_executor={node}")
 }
 
 /// The lines for the workspace's own file. Only there does the platform exist.

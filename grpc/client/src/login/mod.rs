@@ -3,32 +3,42 @@
 //! 1. Find the node's CA by the invitation's fingerprint. Until then nothing is sent.
 //! 2. Call the node with the token, to learn what the caller may do.
 //! 3. Store the login and its Bazel settings, and make Bazel import those (`scope.rs`).
+//! 4. Name the project's flags that it overrides, and those that override it.
 //!
 //! A login that fails leaves the previous one in place.
 
 pub mod bazel_check;
+mod connection_flags;
 pub mod credential_helper;
 pub(crate) mod cross_build;
 pub mod invitation;
+pub mod logout;
 pub mod netrc;
+mod other_tools;
+mod project_flags;
+mod rc_files;
 pub mod scope;
 
 use crate::{
     login::{
         bazel_check::find_bazel_problems,
-        cross_build::{EXECUTOR_CONFIG, ExecutorCpu, NO_EXECUTOR_LINE},
+        connection_flags::{CONFIG_LINES, PLAIN_LINES, connection_lines},
+        cross_build::{ExecutorCpu, executor_line},
         invitation::{InvitationArgument, fetch_ca, parse_invitation},
+        project_flags::ProjectFlags,
         scope::Scope,
     },
     node_client::{
         self, NodeClient, call_with_timeout,
         capabilities::{Capabilities, UNSETTLED_TEXT},
+        checkout_file::lock_logins,
+        ci_job::is_ci,
         credentials::variable,
         failure_text,
         identity::{Identity, pages_url},
-        saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory},
+        saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory, short_hash},
         status_text,
-        workspace::{WORKSPACE_BAZELRC, bazel_path, bazel_word, find_workspace},
+        workspace::{bazel_path, bazel_word, find_workspace},
     },
     output,
     private_files::{create_private_directory, rewrite_file},
@@ -61,8 +71,8 @@ const OFFLINE_CONFIG: &str = "ringforge-offline";
 #[command(
     after_help = "In a Bazel workspace, it sets up only that workspace. In another checkout, run \
     it with the node's HOST:PORT, or with nothing, in place of the invitation. Outside a \
-    workspace, and for the role ci in a workspace without a login, it sets up \
-    every project.\n\
+    workspace, it sets up every project. In a CI job, and for the role ci, the login belongs to \
+    that checkout alone.\n\
     Stores one login for each node in ~/.config/ringforge (Windows: %LOCALAPPDATA%\\ringforge). \
     Bazel 7 or later gets the token from this binary, so no .bazelrc contains it."
 )]
@@ -106,37 +116,68 @@ struct Offer {
 }
 
 pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
-    let mut login = find_login(arguments)?;
+    let usual = SavedLogin::current().ok().flatten().or_else(SavedLogin::only);
+    let usual = usual.filter(|login| !login.is_of_other_job());
+    let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
+    let text = arguments.invitation.read(&choice.unwrap_or_default())?;
+    let lock = lock_logins()?;
+    let mut login = find_login(arguments, &text, usual)?;
     let offer = node_client::block_on(fetch_offer(&login, arguments.system));
-    let offer = offer.inspect_err(|_| drop(scope::remove_unused_cas()))?;
-    let scope = match (&arguments.bazelrc, find_workspace()) {
-        (Some(file), _) => Scope::of_file(file)?,
-        (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
-        (_, Some(root)) if arguments.this_project => Scope::Workspace(root),
-        (_, Some(root))
-            if !arguments.all_projects
-                && (!offer.is_for_ci() || root.join(WORKSPACE_BAZELRC).exists()) =>
-        {
-            Scope::Workspace(root)
-        }
-        _ => Scope::AllProjects,
-    };
-    let earlier = SavedLogin::for_node(&login.node).ok().flatten();
-    let has_new_token = earlier.as_ref().is_some_and(|earlier| earlier.token != login.token);
+    let offer = offer.inspect_err(|_| drop(logout::remove_unused_files()))?;
+    let scope = choose_scope(arguments, &offer)?;
+    let earlier = SavedLogin::of_user(&login.node).ok().flatten();
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
     let settings = bazel_settings(&login, &offer, arguments.system)?;
     scope.save(&mut login, &settings, offer.executor_cpu)?;
-    if arguments.this_project {
-        scope::narrow(&login)?;
+    if arguments.this_project
+        && let Some(own) = SavedLogin::of_user(&login.node)?
+    {
+        scope::narrow(&own)?;
     }
+    logout::remove_unused_files()?;
+    drop(lock);
+    output::print_text(&summary(&login, &offer, &scope)?)?;
+    for (problem, remedy) in find_bazel_problems(&login) {
+        output::print_message(&format!("{problem}: {remedy}"));
+    }
+    Ok(())
+}
+
+fn choose_scope(arguments: &LoginArguments, offer: &Offer) -> anyhow::Result<Scope> {
+    let has_ci_role = offer.identity.as_ref().is_some_and(|it| it.role.as_deref() == Some("ci"));
+    let repository = || {
+        let directory = env::current_dir().ok().filter(|_| is_ci())?;
+        directory.ancestors().find(|parent| parent.join(".git").exists()).map(PathBuf::from)
+    };
+    Ok(match (&arguments.bazelrc, find_workspace()) {
+        (Some(file), _) => Scope::of_file(file)?,
+        _ if arguments.all_projects => Scope::AllProjects,
+        (_, Some(root)) if has_ci_role || is_ci() => Scope::Job(root),
+        (_, Some(root)) => Scope::Workspace(root),
+        (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
+        (_, None) => repository().map_or(Scope::AllProjects, Scope::Job),
+    })
+}
+
+fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<String> {
     let caller = offer.identity.as_ref().and_then(|identity| identity.caller.as_deref());
     let caller = caller.map(|name| format!(" as {}", printable(name))).unwrap_or_default();
     let mut text = format!("Logged in to {}{caller}.\n", login.node);
-    text += &format!("Bazel uses it {}.\n", scope::describe(&login));
+    text += &format!("Bazel uses it {}.\n", scope::describe(login));
+    if is_ci() && login.job.is_none() {
+        text +=
+            "All jobs of this Unix user share it. Log in within a checkout to keep them apart.\n";
+    }
+    if let Some(root) = find_workspace() {
+        text += &ProjectFlags::read(login, &root)?.overridden_text();
+    }
     text += &format!("To build without the node, add --config={OFFLINE_CONFIG}\n");
     if offer.has_foreign_executors {
         text += "Its executors run Linux, so builds for this system use only its cache. ";
-        text += &cross_build::advice(offer.executor_cpu, matches!(scope, Scope::Workspace(_)));
+        text += &cross_build::advice(
+            offer.executor_cpu,
+            matches!(scope, Scope::Workspace(_) | Scope::Job(_)),
+        );
     }
     if offer.has_pages() {
         text += &format!("Your builds are at {}builds; ", pages_url(&login.node));
@@ -145,21 +186,16 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     if !offer.executes && !offer.stores_results {
         text += "You can neither execute nor store results there, so your builds only read.\n";
     }
-    if has_new_token {
-        text += "Run `bazel shutdown`: a running Bazel server keeps the old token.\n";
-    }
-    output::print_text(&text)?;
-    for (problem, remedy) in find_bazel_problems(&login) {
-        output::print_message(&format!("{problem}: {remedy}"));
-    }
-    Ok(())
+    let executes = offer.executes && !offer.has_foreign_executors;
+    Ok(text + &other_tools::advice(login, executes, offer.stores_results))
 }
 
-/// From an invitation, or the saved one that the user names.
-fn find_login(arguments: &LoginArguments) -> anyhow::Result<SavedLogin> {
-    let usual = SavedLogin::current().ok().flatten().or_else(SavedLogin::only);
-    let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
-    let text = arguments.invitation.read(&choice.unwrap_or_default())?;
+/// From the invitation in `text`, or the saved one that it names.
+fn find_login(
+    arguments: &LoginArguments,
+    text: &str,
+    usual: Option<SavedLogin>,
+) -> anyhow::Result<SavedLogin> {
     let saved = match text.trim() {
         // A script whose invitation is empty must not get the login of another project.
         "" if arguments.invitation.is_passed() => None,
@@ -173,7 +209,7 @@ fn find_login(arguments: &LoginArguments) -> anyhow::Result<SavedLogin> {
         None if text.trim().is_empty() && !nodes.is_empty() => {
             bail!("pass an invitation, or one of your nodes: {}", nodes.join(", "))
         }
-        None => accept_invitation(&text, arguments.ca.is_none())?,
+        None => accept_invitation(text, arguments.ca.is_none())?,
     };
     login.ca = absolute(&arguments.ca)?.or(login.ca);
     login.cert = absolute(&arguments.cert)?.or(login.cert);
@@ -247,13 +283,6 @@ async fn fetch_offer(login: &SavedLogin, system: System) -> anyhow::Result<Offer
 }
 
 impl Offer {
-    fn is_for_ci(&self) -> bool {
-        match self.identity.as_ref().and_then(|identity| identity.role.as_deref()) {
-            Some(role) => role == "ci",
-            None => self.stores_results && variable("CI").is_some(),
-        }
-    }
-
     fn has_pages(&self) -> bool {
         self.identity.as_ref().is_some_and(|identity| identity.has_pages)
     }
@@ -265,12 +294,12 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
     let scope = host.filter(|host| !host.contains([':', '_'])).map(|host| format!("{host}="));
     let files = [&login.ca, &login.cert, &login.key];
     // The role `ci` may store results, and CI has no terminal.
-    let is_person =
-        variable("CI").is_none() && (io::stdout().is_terminal() || !offer.stores_results);
+    let is_person = !is_ci() && (io::stdout().is_terminal() || !offer.stores_results);
     let flags = BazelFlags {
         url: login.node.clone(),
         executes: offer.executes && !offer.has_foreign_executors,
         instance: Some(login.instance.clone()).filter(|name| !name.is_empty()),
+        downloads: offer.identity.iter().any(|it| it.has_downloader),
         is_read_only: !offer.stores_results,
         tls_files: files.map(|file| file.as_deref().map(bazel_path)),
         token: None,
@@ -286,20 +315,21 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
     };
     let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };
     let mut text = "# Each `ringforge login` replaces this file.\n".to_owned();
-    // A project's `build` lines override `common` ones, although Bazel reads this file later.
-    for (command, flags) in [
-        ("common", flags.speed()),
-        ("build", [flags.remote(), events].concat()),
-        (&*format!("common:{OFFLINE_CONFIG}"), BazelFlags::offline()),
-    ] {
-        text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
+    // A Bazel server keeps a token for a while. It restarts when a startup flag changes.
+    let token = short_hash(login.token.as_bytes());
+    text += &format!("startup --host_jvm_args=-Dringforge.login={token}\n");
+    for starts in [PLAIN_LINES, CONFIG_LINES] {
+        text += &connection_lines(starts, &flags.remote(), &events);
     }
-    if offer.has_foreign_executors {
-        text += &format!("{NO_EXECUTOR_LINE}\n");
+    // A project's `build` lines override `common` ones, although Bazel reads this file later.
+    for (command, flags) in
+        [("common", flags.speed()), (&*format!("common:{OFFLINE_CONFIG}"), BazelFlags::offline())]
+    {
+        text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
     // Also for a role that may not execute, because other checkouts may refer to it.
     if system != System::Linux {
-        text += &format!("common:{EXECUTOR_CONFIG} --remote_executor={}\n", login.node);
+        text += &format!("{}\n", executor_line(&login.node));
     }
     Ok(text)
 }

@@ -1,19 +1,25 @@
-//! Decides in which projects Bazel uses a login, and removes logins.
+//! Decides in which projects Bazel uses a login.
 //!
 //! No tracked file of a project changes. `~/.bazelrc` imports the login for every project, and then
 //! an ignored file of the current workspace. That one undoes the former, and imports its own login.
 
 use crate::{
-    login::cross_build::{ExecutorCpu, linux_config},
-    node_client::{
-        saved_login::{
-            BAZELRC_FILE, CA_FILE_PREFIX, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, login_directory,
-            node_directory,
-        },
-        workspace::{WORKSPACE_BAZELRC, find_workspace, has_line, import_line, workspace_of},
+    login::{
+        connection_flags::undo_lines,
+        cross_build::{ExecutorCpu, linux_config},
+        logout::remove_directory,
+        project_flags::ProjectFlags,
     },
-    output,
+    node_client::{
+        checkout_file::{self, NESTING_MAX, SHARED_NAME},
+        ci_job::CiJob,
+        saved_login::{
+            BAZELRC_FILE, LOGIN_FILE, SavedLogin, UNDO_FILE, login_directory, short_hash,
+        },
+        workspace::{find_workspace, has_line, import_line, workspace_of},
+    },
     private_files::{create_private_directory, rewrite_file},
+    system_calls::create_directory_like_parent,
 };
 use anyhow::{Context, bail, ensure};
 use std::{
@@ -23,13 +29,13 @@ use std::{
     path::{self, Path, PathBuf},
 };
 
-/// Undoes the login for every project.
-const UNDO_FILE: &str = "undo.bazelrc";
 const NARROW_COMMAND: &str = "`ringforge login --this-project`";
 
 pub(super) enum Scope {
     AllProjects,
     Workspace(PathBuf),
+    /// The checkout of a CI job, and the workspaces in it.
+    Job(PathBuf),
     /// Wherever Bazel reads this file.
     File(PathBuf),
 }
@@ -42,8 +48,23 @@ fn general_import() -> anyhow::Result<String> {
     Ok(import_line(&login_directory()?.join(BAZELRC_FILE)))
 }
 
-fn workspace_import() -> String {
-    format!("try-import %workspace%/{WORKSPACE_BAZELRC}")
+fn workspace_import(name: &str) -> String {
+    format!("try-import %workspace%/{name}")
+}
+
+/// The imports of a CI job's file, the nearest last.
+fn job_imports() -> Vec<String> {
+    let name = checkout_file::private_name();
+    (0..=NESTING_MAX).rev().map(|depth| workspace_import(&("../".repeat(depth) + &name))).collect()
+}
+
+/// Adds lines to `~/.bazelrc`, so that the more specific of two logins comes later.
+fn add_to_home(new: &[String]) -> anyhow::Result<()> {
+    let home = home_bazelrc()?;
+    let mut lines =
+        [vec![general_import()?, workspace_import(SHARED_NAME)], job_imports()].concat();
+    lines.retain(|line| new.contains(line) || has_line(&home, line));
+    add_lines(&home, &lines, &[])
 }
 
 /// 1.0.0 also used the general login's files for `--bazelrc`.
@@ -51,8 +72,8 @@ fn is_general_login_in_home() -> bool {
     home_bazelrc().and_then(|file| Ok(has_line(&file, &general_import()?))).unwrap_or(false)
 }
 
-fn is_general(login: &SavedLogin) -> bool {
-    let general = SavedLogin::for_all_projects().ok().flatten();
+pub(super) fn is_general(login: &SavedLogin) -> bool {
+    let general = SavedLogin::for_all_projects().ok().flatten().filter(|_| login.job.is_none());
     general.is_some_and(|general| general.authority().eq_ignore_ascii_case(login.authority()))
 }
 
@@ -70,6 +91,8 @@ impl Scope {
         settings: &str,
         foreign_executors: Option<ExecutorCpu>,
     ) -> anyhow::Result<()> {
+        login.job =
+            if let Self::Job(root) = self { Some(CiJob::current(root.clone())) } else { None };
         self.check_conflicts(login)?;
         if let Self::File(file) = self
             && !login.bazelrcs.contains(file)
@@ -80,42 +103,30 @@ impl Scope {
         let read_general = || fs::read_to_string(top.join(BAZELRC_FILE)).unwrap_or_default();
         // A login of 1.0.0 has no directory yet.
         if let Ok(Some(general)) = SavedLogin::for_all_projects() {
-            write_login(&node_directory(&general.node)?, &general, &read_general())?;
+            write_login(&general.directory()?, &general, &read_general())?;
         }
-        write_login(&node_directory(&login.node)?, login, settings)?;
+        write_login(&login.directory()?, login, settings)?;
         if matches!(self, Self::AllProjects) || is_general(login) {
             write_login(&top, login, settings)?;
         }
-        rewrite_file(&top.join(UNDO_FILE), &undo_settings(&read_general()))?;
-        let import = import_line(&login.bazel_file()?);
+        rewrite_file(&top.join(UNDO_FILE), &undo_lines(&read_general()))?;
         match self {
-            Self::AllProjects => {
-                let home = home_bazelrc()?;
-                let later = Some(workspace_import()).filter(|line| has_line(&home, line));
-                add_lines(
-                    &home,
-                    &[general_import()?].into_iter().chain(later).collect::<Vec<_>>(),
-                    &[],
-                )
-            }
+            Self::AllProjects => add_to_home(&[general_import()?]),
             Self::Workspace(root) => {
-                let file = root.join(WORKSPACE_BAZELRC);
-                create_private_directory(file.parent().unwrap_or(root))?;
-                let undo = import_line(&top.join(UNDO_FILE));
-                rewrite_file(&file.with_file_name(".gitignore"), "*\n")?;
-                let mut lines = format!("{undo}\n{import}\n");
-                if let Some(cpu) = foreign_executors {
-                    rewrite_file(&file.with_file_name("BUILD.bazel"), &cpu.build_file())?;
-                    lines += &linux_config();
-                }
-                rewrite_file(&file, &lines)?;
-                add_lines(&home_bazelrc()?, &[workspace_import()], &[])
+                let name = checkout_file::name_in(root);
+                set_up_checkout(root, &name, login, foreign_executors, &[workspace_import(&name)])
+            }
+            Self::Job(root) => {
+                let name = checkout_file::private_name();
+                set_up_checkout(root, &name, login, foreign_executors, &job_imports())
             }
             Self::File(file) => {
                 // It is left from a login that has ended, and would hide this one from commands.
-                if let Some(root) = workspace_of(file) {
-                    ignore_absence(fs::remove_file(root.join(WORKSPACE_BAZELRC)))?;
+                if let Some(ended) = workspace_of(file).and_then(|it| checkout_file::existing(&it))
+                {
+                    fs::remove_file(ended)?;
                 }
+                let import = import_line(&login.bazel_file()?);
                 let logins = SavedLogin::all();
                 let others =
                     logins.iter().flat_map(SavedLogin::bazel_file).map(|it| import_line(&it));
@@ -132,7 +143,7 @@ impl Scope {
                 let has_own_file = |other: &SavedLogin| {
                     let mut roots = other.importing_files().filter_map(|file| workspace_of(file));
                     other.node != login.node
-                        && roots.any(|root| !root.join(WORKSPACE_BAZELRC).exists())
+                        && roots.any(|root| checkout_file::existing(&root).is_none())
                 };
                 let of_1_0_0 = general.filter(|_| !is_general_login_in_home());
                 if let Some(other) = SavedLogin::all().into_iter().find(has_own_file).or(of_1_0_0) {
@@ -146,8 +157,11 @@ impl Scope {
             Self::File(file) => {
                 let Some(root) = workspace_of(file) else { return Ok(()) };
                 let is_overridden = general.is_some() && is_general_login_in_home()
-                    || root.join(WORKSPACE_BAZELRC).exists()
-                        && SavedLogin::of_workspace(&root).is_some();
+                    || checkout_file::existing(&root).is_some_and(|file| {
+                        let mut logins =
+                            SavedLogin::all().into_iter().chain(SavedLogin::of_all_jobs());
+                        logins.any(|login| login.is_imported_by(&file))
+                    });
                 ensure!(
                     !is_overridden,
                     "another login would override that file: log in within {} without --bazelrc",
@@ -155,9 +169,8 @@ impl Scope {
                 );
             }
             // A checkout may have links to any of the user's files.
-            Self::Workspace(root) => {
-                let file = root.join(WORKSPACE_BAZELRC);
-                let directory = file.parent().unwrap_or(root);
+            Self::Workspace(root) | Self::Job(root) => {
+                let directory = root.join(checkout_file::DIRECTORY);
                 let mut entries = directory.read_dir().into_iter().flatten().flatten();
                 let has_link = directory.is_symlink() || entries.any(|it| it.path().is_symlink());
                 ensure!(!has_link, "{} has a symlink: remove it", directory.display());
@@ -173,15 +186,49 @@ fn write_login(directory: &Path, login: &SavedLogin, settings: &str) -> anyhow::
     rewrite_file(&directory.join(BAZELRC_FILE), settings)
 }
 
-/// The credential helper may stay, because it gives each node only its own token.
-fn undo_settings(settings: &str) -> String {
-    let flags = settings.lines().filter_map(|line| line.strip_prefix("build "));
-    let undo = |flag: &str| match flag.trim_start_matches('\'').split_once('=') {
-        Some(("--credential_helper", _)) => String::new(),
-        Some((name, _)) => format!("build {name}=\n"),
-        None => format!("build {}\n", flag.replacen("--no", "--", 1)),
-    };
-    flags.map(undo).collect()
+/// Writes the file `name` of a checkout, and has `~/.bazelrc` import it.
+fn set_up_checkout(
+    root: &Path,
+    name: &str,
+    login: &SavedLogin,
+    foreign_executors: Option<ExecutorCpu>,
+    imports: &[String],
+) -> anyhow::Result<()> {
+    let (file, directory) = (root.join(name), root.join(checkout_file::DIRECTORY));
+    if let Some(earlier) = checkout_file::existing(root) {
+        let is_here = |other: &SavedLogin| other.job.iter().any(|job| job.checkout == root);
+        if let Some(other) = SavedLogin::of_job().filter(|it| is_here(it) && login.job.is_none()) {
+            remove_directory(&other.directory()?)?;
+        }
+        if earlier != file {
+            fs::remove_file(earlier)?;
+        }
+    }
+    let created = create_directory_like_parent(&directory);
+    created.with_context(|| format!("can't create {}", directory.display()))?;
+    write_checkout_file(&directory.join(".gitignore"), "*\n")?;
+    // They are kept with the login, so that they end with it.
+    let hash = short_hash(file.as_os_str().as_encoded_bytes());
+    let overrides = login.directory()?.join(hash + ".bazelrc");
+    let own = [import_line(&login.bazel_file()?), import_line(&overrides)];
+    let mut lines = [checkout_file::header()?, own].concat().join("\n") + "\n";
+    if let Some(cpu) = foreign_executors {
+        write_checkout_file(&directory.join("BUILD.bazel"), &cpu.build_file())?;
+        lines += &linux_config();
+    }
+    ignore_absence(fs::remove_file(&overrides))?;
+    write_checkout_file(&file, &lines)?;
+    add_to_home(imports)?;
+    rewrite_file(&overrides, &ProjectFlags::read(login, root)?.overrides())
+}
+
+/// Other users of the checkout may read the file, which has no secret, and may own it.
+fn write_checkout_file(file: &Path, text: &str) -> anyhow::Result<()> {
+    if fs::read(file).is_ok_and(|old| old == text.as_bytes()) {
+        return Ok(());
+    }
+    let written = base::state_file::replace_file(file, text.as_bytes());
+    written.with_context(|| format!("can't write {}", file.display()))
 }
 
 /// Appends `lines` in their order unless the file has them all, and removes the `outdated` ones.
@@ -192,14 +239,14 @@ fn add_lines(file: &Path, lines: &[String], outdated: &[String]) -> anyhow::Resu
     let is_ours = |line: &str| lines.iter().chain(outdated).any(|ours| ours == line.trim());
     let add = || {
         let text = ignore_absence(fs::read(file))?;
-        if String::from_utf8_lossy(&text).lines().any(is_ours) {
-            let others = str::from_utf8(&text)?.split_inclusive('\n').filter(|line| !is_ours(line));
-            rewrite_file(file, &others.collect::<String>())?;
-        }
         // The last line may lack its end, or continue on the next.
-        let separator = if text.is_empty() { "" } else { "\n" };
-        let mut file = File::options().create(true).append(true).open(file)?;
-        anyhow::Ok(writeln!(file, "{separator}{}", lines.join("\n"))?)
+        let new = format!("{}{}\n", if text.is_empty() { "" } else { "\n" }, lines.join("\n"));
+        if String::from_utf8_lossy(&text).lines().any(is_ours) {
+            // In one step, because the Bazel of another job may read the file.
+            let others = str::from_utf8(&text)?.split_inclusive('\n').filter(|line| !is_ours(line));
+            return rewrite_file(file, &(others.collect::<String>() + &new));
+        }
+        Ok(File::options().create(true).append(true).open(file)?.write_all(new.as_bytes())?)
     };
     add().with_context(|| {
         format!("logged in, but can't add the line `{}` to {}", lines[0], file.display())
@@ -208,11 +255,17 @@ fn add_lines(file: &Path, lines: &[String], outdated: &[String]) -> anyhow::Resu
 
 /// Ends the sentence "Bazel uses it".
 pub(crate) fn describe(login: &SavedLogin) -> String {
+    if let Some(job) = &login.job {
+        return format!(
+            "in {} and the workspaces below it, for this CI job",
+            job.checkout.display()
+        );
+    }
     if is_general(login) && is_general_login_in_home() {
         return format!("for every project; to narrow that, run {NARROW_COMMAND} in a workspace");
     }
     let is_set_up = |root: &PathBuf| {
-        root.join(WORKSPACE_BAZELRC).exists()
+        checkout_file::existing(root).is_some()
             && SavedLogin::of_workspace(root).is_some_and(|own| own.node == login.node)
     };
     let command = format!("`ringforge login {}`", login.authority());
@@ -237,7 +290,7 @@ pub(super) fn narrow(login: &SavedLogin) -> anyhow::Result<()> {
     if is_general(login) { remove_general_login() } else { Ok(()) }
 }
 
-fn remove_general_login() -> anyhow::Result<()> {
+pub(super) fn remove_general_login() -> anyhow::Result<()> {
     for name in [BAZELRC_FILE, UNDO_FILE, LOGIN_FILE] {
         let path = login_directory()?.join(name);
         ignore_absence(fs::remove_file(&path))
@@ -246,54 +299,7 @@ fn remove_general_login() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The arguments of `ringforge logout`.
-#[derive(Debug, clap::Args)]
-pub struct LogoutArguments {
-    /// The node [default: that of this workspace, or else all]
-    #[arg(value_name = "HOST:PORT")]
-    node: Option<String>,
-}
-
-/// The lines in rc files stay, and import nothing.
-pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
-    let top = login_directory()?;
-    let root = find_workspace();
-    let chosen = match &arguments.node {
-        Some(node) => SavedLogin::for_node(node)?,
-        None => root.as_deref().and_then(SavedLogin::of_workspace),
-    };
-    let is_one =
-        arguments.node.is_some() || root.is_some_and(|it| it.join(WORKSPACE_BAZELRC).exists());
-    let directory = match &chosen {
-        Some(login) => narrow(login).and_then(|()| node_directory(&login.node))?,
-        None if is_one || ![LOGIN_FILE, NODES_DIRECTORY].iter().any(|it| top.join(it).exists()) => {
-            return output::print_text("You are not logged in.\n");
-        }
-        None => remove_general_login().map(|()| top.join(NODES_DIRECTORY))?,
-    };
-    let removed = ignore_absence(fs::remove_dir_all(&directory));
-    removed.with_context(|| format!("can't remove {}", directory.display()))?;
-    remove_unused_cas()?;
-    output::print_text(&format!(
-        "Logged out of {}. An invitation stays valid until it is revoked, and a running Bazel \
-         server keeps its token until `bazel shutdown`.\n",
-        chosen.as_ref().map_or("all nodes", |login| &login.node)
-    ))
-}
-
-pub(super) fn remove_unused_cas() -> anyhow::Result<()> {
-    let used: Vec<PathBuf> = SavedLogin::all().into_iter().filter_map(|login| login.ca).collect();
-    for file in login_directory()?.read_dir()?.flatten() {
-        let name = file.file_name().to_string_lossy().into_owned();
-        let is_ca = name.starts_with(CA_FILE_PREFIX) && name.len() == CA_FILE_PREFIX.len() + 68;
-        if is_ca && !used.iter().any(|path| path.ends_with(&name)) {
-            fs::remove_file(file.path())?;
-        }
-    }
-    Ok(())
-}
-
-fn ignore_absence<T: Default>(outcome: io::Result<T>) -> io::Result<T> {
+pub(super) fn ignore_absence<T: Default>(outcome: io::Result<T>) -> io::Result<T> {
     outcome.or_else(
         |error| if error.kind() == ErrorKind::NotFound { Ok(T::default()) } else { Err(error) },
     )

@@ -7,7 +7,9 @@ use proto::node::{
 };
 use protocol::{
     connection::GrpcConnection,
-    headers::{CALLER_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER},
+    headers::{
+        CALLER_HEADER, DOWNLOADS_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER,
+    },
 };
 use reports::summaries::gaps_text;
 use tonic::Status;
@@ -27,6 +29,7 @@ pub(crate) struct Identity {
     /// Whether the node's address serves pages too.
     pub has_pages: bool,
     pub has_persistent_workers: bool,
+    pub has_downloader: bool,
 }
 
 impl Identity {
@@ -52,6 +55,7 @@ async fn list_builds(
         role: text(ROLE_HEADER),
         has_pages: response.metadata().contains_key(PAGES_HEADER),
         has_persistent_workers: response.metadata().contains_key(PERSISTENT_WORKERS_HEADER),
+        has_downloader: response.metadata().contains_key(DOWNLOADS_HEADER),
     };
     Ok((identity, response.into_inner()))
 }

@@ -2,6 +2,8 @@
 //! text from the node is made printable first.
 
 pub mod capabilities;
+pub(crate) mod checkout_file;
+pub(crate) mod ci_job;
 pub(crate) mod credentials;
 pub(crate) mod identity;
 pub(crate) mod messages;

@@ -1,17 +1,20 @@
 //! What `ringforge login` stores for the user, in [`login_directory`].
 //!
 //! Each node has a directory below `nodes/`, with its login and its Bazel settings. The same two
-//! files at the top are the login for every project, which is the only kind that 1.0.0 had.
+//! files at the top are the login for every project, which is the only kind that 1.0.0 had. The
+//! logins of CI jobs are below `jobs/`, one for each checkout.
 
 use crate::{
     node_client::{
-        CONNECT_TIMEOUT,
+        CONNECT_TIMEOUT, checkout_file,
+        ci_job::{CiJob, is_ci},
         credentials::variable,
-        workspace::{WORKSPACE_BAZELRC, find_workspace, has_line, import_line, workspace_of},
+        workspace::{find_workspace, has_line, import_line, workspace_of},
     },
     system::System,
 };
-use anyhow::Context;
+use anyhow::{Context, ensure};
+use base::digest::{Digest, hex};
 use protocol::{connection::ConnectSettings, invitation::parse_authority};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -22,7 +25,10 @@ use std::{
 
 pub(crate) const LOGIN_FILE: &str = "login.json";
 pub(crate) const BAZELRC_FILE: &str = "bazelrc";
+/// Undoes the login for every project.
+pub(crate) const UNDO_FILE: &str = "undo.bazelrc";
 pub(crate) const NODES_DIRECTORY: &str = "nodes";
+const JOBS_DIRECTORY: &str = "jobs";
 /// The files with fetched CAs begin with this. Each CA has its own.
 pub(crate) const CA_FILE_PREFIX: &str = "ca-";
 
@@ -39,6 +45,8 @@ pub(crate) struct SavedLogin {
     /// The files that `--bazelrc` has named.
     #[serde(default)]
     pub bazelrcs: Vec<PathBuf>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<CiJob>,
 }
 
 pub(crate) fn login_directory() -> anyhow::Result<PathBuf> {
@@ -49,7 +57,7 @@ pub(crate) fn login_directory() -> anyhow::Result<PathBuf> {
 }
 
 /// `address` may have a scheme.
-pub(crate) fn node_directory(address: &str) -> anyhow::Result<PathBuf> {
+fn node_directory(address: &str) -> anyhow::Result<PathBuf> {
     let authority = address.split_once("://").map_or(address, |(_, authority)| authority);
     let authority = parse_authority(authority).context("expected HOST:PORT")?;
     Ok(login_directory()?
@@ -57,12 +65,17 @@ pub(crate) fn node_directory(address: &str) -> anyhow::Result<PathBuf> {
         .join(System::CURRENT.node_directory_name(authority.as_str())))
 }
 
+/// A name that stands for a path or a token, and does not reveal it.
+pub(crate) fn short_hash(bytes: &[u8]) -> String {
+    hex(&Digest::of(bytes).hash()[..8])
+}
+
 impl SavedLogin {
     pub(crate) fn for_all_projects() -> anyhow::Result<Option<Self>> {
         login_directory().map_or(Ok(None), |directory| Self::read(&directory))
     }
 
-    /// Without those that are damaged.
+    /// Without those that are damaged, and those of CI jobs.
     pub(crate) fn all() -> Vec<Self> {
         let Ok(top) = login_directory() else { return Vec::new() };
         let nodes = top.join(NODES_DIRECTORY).read_dir().into_iter().flatten().flatten();
@@ -77,24 +90,51 @@ impl SavedLogin {
         Some(Self::all()).filter(|all| all.len() == 1)?.pop()
     }
 
-    /// The login that was set up for this workspace. Its own file comes last for Bazel too.
+    pub(crate) fn of_all_jobs() -> Vec<Self> {
+        let jobs = login_directory().ok().and_then(|top| top.join(JOBS_DIRECTORY).read_dir().ok());
+        let jobs = jobs.into_iter().flatten().flatten();
+        jobs.filter_map(|entry| Self::read(&entry.path()).ok()?).collect()
+    }
+
+    /// The CI login of the checkout around the working directory. Elsewhere it is this job's, or
+    /// the only login of a person who has used an invitation of the role `ci`.
+    pub(crate) fn of_job() -> Option<Self> {
+        let jobs = Self::of_all_jobs();
+        if let Some(file) = checkout_file::find() {
+            return jobs.into_iter().find(|login| login.is_imported_by(&file));
+        }
+        let is_only =
+            jobs.len() == 1 && !is_ci() && find_workspace().is_none() && Self::all().is_empty();
+        jobs.into_iter().find(|login| is_only || login.job.as_ref().is_some_and(CiJob::is_current))
+    }
+
+    /// Whether an earlier job has left it in this checkout.
+    pub(crate) fn is_of_other_job(&self) -> bool {
+        self.job.as_ref().is_some_and(CiJob::is_other)
+    }
+
+    /// The user's login that was set up for this workspace. Its own file comes last for Bazel too.
     pub(crate) fn of_workspace(root: &Path) -> Option<Self> {
-        let own = root.join(WORKSPACE_BAZELRC);
+        let own = checkout_file::existing(root);
         let is_inside = |file: &PathBuf| workspace_of(file).is_some_and(|other| other == root);
-        Self::all().into_iter().find(|login| match own.exists() {
-            true => login.is_imported_by(&own),
-            false => login.importing_files().any(is_inside),
+        Self::all().into_iter().find(|login| match &own {
+            Some(own) => login.is_imported_by(own),
+            None => login.importing_files().any(is_inside),
         })
     }
 
     /// The login that commands use in the working directory.
     pub(crate) fn current() -> anyhow::Result<Option<Self>> {
+        if let Some(login) = Self::of_job() {
+            return Ok(Some(login));
+        } else if let Some(file) = checkout_file::find() {
+            return Ok(Self::all().into_iter().find(|login| login.is_imported_by(&file)));
+        }
         let Some(root) = find_workspace() else {
             return Ok(Self::for_all_projects()?.or_else(Self::only));
         };
-        let own = Self::of_workspace(&root);
-        if own.is_some() || root.join(WORKSPACE_BAZELRC).exists() {
-            return Ok(own);
+        if let Some(login) = Self::of_workspace(&root) {
+            return Ok(Some(login));
         }
         let is_general =
             |login: &Self| login.importing_files().any(|it| workspace_of(it).is_none());
@@ -106,13 +146,19 @@ impl SavedLogin {
         self.bazelrcs.iter().filter(|file| self.is_imported_by(file))
     }
 
-    fn is_imported_by(&self, file: &Path) -> bool {
+    pub(crate) fn is_imported_by(&self, file: &Path) -> bool {
         self.bazel_file().is_ok_and(|own| has_line(file, &import_line(&own)))
+    }
+
+    pub(crate) fn directory(&self) -> anyhow::Result<PathBuf> {
+        let Some(job) = &self.job else { return node_directory(&self.node) };
+        let name = short_hash(job.checkout.as_os_str().as_encoded_bytes());
+        Ok(login_directory()?.join(JOBS_DIRECTORY).join(name))
     }
 
     /// The file with its Bazel settings.
     pub(crate) fn bazel_file(&self) -> anyhow::Result<PathBuf> {
-        let own = Some(node_directory(&self.node)?).filter(|directory| directory.exists());
+        let own = Some(self.directory()?).filter(|directory| directory.exists());
         Ok(own.unwrap_or(login_directory()?).join(BAZELRC_FILE))
     }
 
@@ -137,13 +183,29 @@ impl SavedLogin {
 
     /// The login, if it is for this address. No other server may get its token.
     pub(crate) fn for_node(address: &str) -> anyhow::Result<Option<Self>> {
+        let Some(login) = Self::of_job().filter(|login| login.is_for(address)) else {
+            return Self::of_user(address);
+        };
+        ensure!(
+            !login.is_of_other_job(),
+            "the login in this checkout belongs to another CI job: run `ringforge login`"
+        );
+        Ok(Some(login))
+    }
+
+    /// The same without the logins of CI jobs.
+    pub(crate) fn of_user(address: &str) -> anyhow::Result<Option<Self>> {
+        let directory = node_directory(address.trim_end_matches('/'));
+        let login = match directory.map_or(Ok(None), |directory| Self::read(&directory))? {
+            Some(login) => Some(login),
+            None => Self::for_all_projects()?,
+        };
+        Ok(login.filter(|login| login.is_for(address)))
+    }
+
+    fn is_for(&self, address: &str) -> bool {
         let address = address.trim_end_matches('/');
-        let is_same = |text: &str| text.eq_ignore_ascii_case(address);
-        let is_wanted = |login: &Self| is_same(&login.node) || is_same(login.authority());
-        match node_directory(address).map_or(Ok(None), |directory| Self::read(&directory))? {
-            Some(login) => Ok(Some(login).filter(is_wanted)),
-            None => Ok(Self::for_all_projects()?.filter(is_wanted)),
-        }
+        [&self.node, self.authority()].iter().any(|own| own.eq_ignore_ascii_case(address))
     }
 
     pub(crate) fn authority(&self) -> &str {

@@ -7,8 +7,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Imports the settings of the workspace's login. Its directory has a `.gitignore` of its own.
-pub(crate) const WORKSPACE_BAZELRC: &str = ".ringforge/bazelrc";
 const ROOT_FILES: [&str; 4] = ["MODULE.bazel", "REPO.bazel", "WORKSPACE", "WORKSPACE.bazel"];
 
 pub(crate) fn find_workspace() -> Option<PathBuf> {

@@ -9,7 +9,9 @@ use proto::node::{
     GetPlacedViewResponse, ListBuildsRequest, ListBuildsResponse, PutBuildRecordRequest,
     PutBuildRecordResponse, builds_server::Builds,
 };
-use protocol::headers::{CALLER_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER};
+use protocol::headers::{
+    CALLER_HEADER, DOWNLOADS_HEADER, PAGES_HEADER, PERSISTENT_WORKERS_HEADER, ROLE_HEADER,
+};
 use tonic::{Request, Response, Status, metadata::MetadataValue};
 
 #[derive(Clone)]
@@ -33,6 +35,7 @@ impl Builds for BuildsService {
         let features = [
             (PAGES_HEADER, self.context.pages.is_some()),
             (PERSISTENT_WORKERS_HEADER, self.context.has_persistent_workers()),
+            (DOWNLOADS_HEADER, self.context.downloads.is_some()),
         ];
         for (header, _) in features.into_iter().filter(|(_, is_present)| *is_present) {
             response.metadata_mut().insert(header, MetadataValue::from_static("true"));

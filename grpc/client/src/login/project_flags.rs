@@ -1,0 +1,197 @@
+//! [`ProjectFlags`]: compares a login with the connection flags in a workspace's other rc files.
+
+use crate::{
+    login::{
+        connection_flags::{Kind, POLICY_FLAG, command_line, kind_of, policy_line, usual_name},
+        rc_files::{RcFiles, RcOption},
+        scope::is_general,
+    },
+    node_client::saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
+};
+use base::text::printable;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
+
+/// Beyond these, a project's configurations are not checked and its lines are not listed.
+const CONFIGS_MAX: usize = 1000;
+const LISTED_MAX: usize = 20;
+const REMEDY: &str = "run `ringforge login` in this workspace, or else remove those lines";
+
+pub(super) struct ProjectFlags<'a> {
+    login: &'a SavedLogin,
+    root: &'a Path,
+    files: RcFiles,
+    login_directory: PathBuf,
+    /// The settings for every project, if they are another login's.
+    other_login: Option<PathBuf>,
+}
+
+impl<'a> ProjectFlags<'a> {
+    pub(super) fn read(login: &'a SavedLogin, root: &'a Path) -> anyhow::Result<Self> {
+        let login_directory = login_directory()?;
+        let other_login = (!is_general(login)).then(|| login_directory.join(BAZELRC_FILE));
+        let files = RcFiles::of_workspace(root, usual_name);
+        Ok(Self { login, root, files, login_directory, other_login })
+    }
+
+    fn is_own(&self, option: &RcOption) -> bool {
+        option.file.starts_with(&self.login_directory)
+            && Some(&option.file) != self.other_login.as_ref()
+    }
+
+    /// The connection flags that the login has not written, except those that turn something off.
+    fn foreign(&self) -> impl Iterator<Item = (&RcOption, Kind)> {
+        let options = self.files.options.iter().filter(|it| !self.is_own(it) && !it.is_off());
+        options.filter_map(|option| Some((option, kind_of(option.name)?)))
+    }
+
+    fn names_node(&self, option: &RcOption) -> bool {
+        let address = option.value.trim_end_matches('/');
+        let full =
+            if address.contains("://") { address.into() } else { format!("grpcs://{address}") };
+        full.eq_ignore_ascii_case(&self.login.node)
+    }
+
+    fn is_set_by_login(&self, name: &str) -> bool {
+        match name {
+            "tls_certificate" => self.login.ca.is_some(),
+            "tls_client_certificate" | "tls_client_key" => self.login.cert.is_some(),
+            _ => false,
+        }
+    }
+
+    /// The headers and credentials that are meant for another service, and that no flag overrides.
+    /// Those of a project that names only this node may be for a proxy in front of it.
+    fn leftovers(&self) -> impl Iterator<Item = &RcOption> {
+        let endpoints = self.foreign().filter(|(_, kind)| *kind == Kind::Endpoint);
+        let is_node: BTreeSet<bool> = endpoints.map(|(it, _)| self.names_node(it)).collect();
+        let (names_node, names_other) = (is_node.contains(&true), is_node.contains(&false));
+        let is_left = move |(option, kind): &(&RcOption, Kind)| match kind {
+            Kind::Header => {
+                let is_token = option.value.to_lowercase().starts_with("authorization=");
+                names_other || !names_node || is_token
+            }
+            Kind::Literal => names_other && !self.is_set_by_login(option.name),
+            Kind::Endpoint | Kind::Off(_) => false,
+        };
+        self.foreign().filter(is_left).map(|(option, _)| option)
+    }
+
+    fn policy(&self) -> Option<&RcOption> {
+        self.files.options.iter().find(|it| it.name == POLICY_FLAG && it.command == "startup")
+    }
+
+    /// The lines that this project needs besides the login's settings: for each command whose own
+    /// lines would win, and to remove the leftovers.
+    pub(super) fn overrides(&self) -> String {
+        let mut commands = BTreeSet::new();
+        self.compare("", |command, _, is_used| commands.extend(is_used.then_some(command)));
+        let mut lines: String = commands.into_iter().filter_map(command_line).collect();
+        let names: BTreeSet<&str> = self.leftovers().map(|option| option.name).collect();
+        if !names.is_empty() && self.policy().is_none() {
+            lines += &policy_line(names.into_iter());
+        }
+        lines
+    }
+
+    fn is_removed(&self, option: &RcOption) -> bool {
+        let name = format!("{:?}", option.name);
+        self.policy().is_some_and(|policy| self.is_own(policy) && policy.value.contains(&name))
+    }
+
+    /// Calls `visit` with each command, each of its foreign options whose value is not the login's,
+    /// and whether Bazel uses that option.
+    fn compare<'s>(&'s self, config: &str, mut visit: impl FnMut(&'s str, &'s RcOption, bool)) {
+        let options = self.files.options.iter().filter(|it| it.command != "startup");
+        for command in BTreeSet::from_iter(options.map(|option| &*option.command)) {
+            let all = self.files.in_effect(command, config);
+            let last = BTreeMap::from_iter(all.iter().map(|it| (it.name, *it)));
+            let own = all.iter().filter(|it| self.is_own(it));
+            let own = BTreeMap::from_iter(own.map(|it| (it.name, &it.value)));
+            for option in all.iter().filter(|it| !self.is_own(it) && !it.is_off()) {
+                let can_override =
+                    matches!(kind_of(option.name), Some(Kind::Endpoint | Kind::Off(_)))
+                        || self.is_set_by_login(option.name);
+                let is_used = std::ptr::eq(last[option.name], *option);
+                let is_equal = own.get(option.name) == Some(&&option.value);
+                if can_override && !is_equal && !self.names_node(option) {
+                    visit(command, option, is_used);
+                }
+            }
+        }
+    }
+
+    /// Tells the user which of their lines no longer count.
+    pub(super) fn overridden_text(&self) -> String {
+        let mut overridden = Vec::new();
+        self.compare("", |_, option, is_used| overridden.extend((!is_used).then_some(option)));
+        let removed = self.leftovers().filter(|option| self.is_removed(option)).collect();
+        let ignores = "Bazel ignores these flags here, also on the command line";
+        let sentence = |(start, mut options): (&str, Vec<&RcOption>)| {
+            options.retain(|option| !option.file.starts_with(&self.login_directory));
+            (!options.is_empty()).then(|| format!("{start}: {}.\n", self.list(&options)))
+        };
+        [("It overrides", overridden), (ignores, removed)]
+            .into_iter()
+            .filter_map(sentence)
+            .collect()
+    }
+
+    /// The lines with which Bazel does not use the login, or gives the node what is not meant for
+    /// it. Each text has its remedy.
+    pub(super) fn conflicts(&self) -> Vec<(String, &'static str)> {
+        let is_in_effect =
+            self.files.options.iter().any(|it| self.is_own(it) && self.names_node(it));
+        if !is_in_effect {
+            return Vec::new();
+        }
+        let configs = self.files.options.iter().map(|option| &*option.config).chain([""]);
+        let mut by_config: BTreeMap<&str, Vec<&RcOption>> = BTreeMap::new();
+        for config in BTreeSet::from_iter(configs).into_iter().take(CONFIGS_MAX) {
+            self.compare(config, |_, option, is_used| {
+                // Each line is reported once: as a conflict of every build, or of its own config.
+                let is_new = config.is_empty()
+                    || option.config == config
+                        && !by_config
+                            .get("")
+                            .is_some_and(|all| all.iter().any(|it| std::ptr::eq(*it, option)));
+                // The link may lead to a proxy of the pages.
+                if is_used && is_new && option.name != "bes_results_url" {
+                    by_config.entry(config).or_default().push(option);
+                }
+            });
+        }
+        let describe = |(config, options): (&str, Vec<&RcOption>)| match config {
+            "" => (format!("Bazel uses {} instead of the login", self.list(&options)), REMEDY),
+            _ => (
+                format!(
+                    "--config={} overrides the login with {}",
+                    printable(config),
+                    self.list(&options)
+                ),
+                "remove those lines, or do without that configuration",
+            ),
+        };
+        let mut conflicts: Vec<_> = by_config.into_iter().map(describe).collect();
+        let left: Vec<_> = self.leftovers().filter(|option| !self.is_removed(option)).collect();
+        if !left.is_empty() {
+            let text = format!("{} would also apply to this node", self.list(&left));
+            conflicts.push((text, REMEDY));
+        }
+        conflicts
+    }
+
+    /// Without the values, which may be secrets.
+    fn list(&self, options: &[&RcOption]) -> String {
+        let places = BTreeSet::from_iter(options.iter().map(|it| (&it.file, it.line, it.name)));
+        let describe = |(file, line, name): &(&PathBuf, usize, &str)| {
+            let file = file.strip_prefix(self.root).unwrap_or(file);
+            format!("--{name} ({}:{line})", printable(&file.to_string_lossy()))
+        };
+        let more =
+            (places.len() > LISTED_MAX).then(|| format!("{} more", places.len() - LISTED_MAX));
+        Vec::from_iter(places.iter().take(LISTED_MAX).map(describe).chain(more)).join(", ")
+    }
+}
