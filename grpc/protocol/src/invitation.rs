@@ -99,7 +99,14 @@ impl FromStr for Invitation {
             }
             // In a longer message, the next line is no part of the instance.
             let is_alone = start <= 1 && text.lines().all(|line| word_count(line) <= 1);
-            let rest = if is_alone { rest } else { after.trim_start_matches(is_inserted) };
+            // Nor is it after an invitation that no mail program has wrapped or quoted.
+            let is_wrapped = text[..text.len() - after.len()].trim_start().contains(['\n', '>']);
+            let line = after.lines().next().unwrap_or_default().replace(is_inserted, "");
+            let rest = match (is_alone, is_wrapped) {
+                (true, true) => rest,
+                (true, false) => &line,
+                (false, _) => after.trim_start_matches(is_inserted),
+            };
             Some(Self { instance: parse_instance(rest)?, ..invitation })
         });
         let first =
@@ -168,6 +175,7 @@ mod tests {
             for text in [
                 wrapped,
                 format!("{text}."),
+                format!("{text}\nWelcome"),
                 format!("Hi! Run `ringforge login {text}`, please."),
                 format!("Here it is: {text}\nThanks"),
                 format!("\u{2018}{text}\u{2019}"),
