@@ -171,6 +171,20 @@ async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
 }
 
 #[tokio::test]
+async fn a_run_with_outputs_of_any_size_saves_its_state() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    for size in ["1", "65537", "5M"] {
+        let script =
+            format!("mkdir d; head -c {size} /dev/urandom | tee a >d/b; echo >>/tmp/cache");
+        let response = client.run(&job(&script).outputs(&["a", "d"])).await;
+        assert_eq!(warm_start(&response).not_saved, "", "{size}");
+    }
+    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "3\n");
+}
+
+#[tokio::test]
 async fn a_run_that_trims_its_cache_leaves_the_shared_state_whole() {
     require_root!();
     let node = Node::temporary(&[]);

@@ -192,9 +192,8 @@ impl ActionRun<'_> {
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
-        let stored = self.store_outputs(&root, output, ended);
+        let stored = self.store_outputs_and_state(&root, output, ended);
         self.record_used_inputs(&mut root, stored.is_ok());
-        self.collect_warm_state(&root, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
             self.context.release_to_pool(slot, &mut root);
@@ -295,17 +294,28 @@ impl ActionRun<'_> {
         Ok((root, end, lost.unwrap_or_default()))
     }
 
-    fn collect_warm_state(&mut self, root: &ExecRoot, has_result: bool) {
-        let Some(warm) = &self.warm else { return };
+    fn store_outputs_and_state(
+        &mut self,
+        root: &ExecRoot,
+        output: &OutputFiles,
+        ended: Result<(), ExecError>,
+    ) -> Result<(), ExecError> {
+        let (context, job) = (self.context, self.job);
+        let has_succeeded = ended.is_ok() && self.result.exit_code == 0 && !self.is_doubtful;
+        let warm = self.warm.as_ref().filter(|_| has_succeeded);
+        let checked = warm.and_then(|it| it.check(context, &job.attempt.action, root).transpose());
+        let stored = self.store_outputs(root, output, ended);
+        let Some(warm) = &self.warm else { return stored };
         let run_time = self.run_time().unwrap_or_default();
         let start = self.usage.warm_start.get_or_insert_default();
         start.saves = warm.saves();
-        if has_result && self.result.exit_code == 0 && !self.is_doubtful {
-            match warm.collect(self.context, self.job, root, run_time) {
-                Ok(state) => self.new_state = state,
+        if let Some(checked) = checked.filter(|_| stored.is_ok() && self.result.exit_code == 0) {
+            match checked.and_then(|state| warm.collect(context, job, root, state, run_time)) {
+                Ok(state) => self.new_state = Some(state),
                 Err(error) => start.not_saved = error.to_string(),
             }
         }
+        stored
     }
 
     /// Call it only when nothing can discard the result any more.

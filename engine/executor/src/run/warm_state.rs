@@ -87,6 +87,13 @@ pub(crate) struct WarmRun {
     versions: InputVersions,
 }
 
+/// A new state that may be saved.
+pub(crate) struct CheckedState {
+    leftovers: Leftovers,
+    versions: Vec<u8>,
+    ended_ms: i64,
+}
+
 /// A state whose blobs are in the store.
 pub(crate) struct CollectedState {
     record: ActionResult,
@@ -169,19 +176,18 @@ impl WarmRun {
         }
     }
 
-    /// Stores the files of the new state, if there is one to save. No process may be alive. The
-    /// error says why it is not saved.
-    pub(crate) fn collect(
+    /// Finds out whether there is a new state to save. No process may be alive, and no output may
+    /// be stored yet, because that changes its time. The error says why the state is not saved.
+    pub(crate) fn check(
         &self,
         context: &WorkerContext,
-        job: &WorkerJob,
+        action: &PreparedAction,
         root: &ExecRoot,
-        run_time: Duration,
-    ) -> Result<Option<CollectedState>, ExecError> {
+    ) -> Result<Option<CheckedState>, ExecError> {
         if !self.may_save {
             return Ok(None);
         }
-        let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
+        let parent = open_directory(CWD, &root.own_files)?;
         let ended_ms = unix_ms(context.clock.wall_time());
         // Staging has changed this directory last.
         let staged_at = change_time(&rustix::fs::fstat(&parent)?);
@@ -204,12 +210,25 @@ impl WarmRun {
         let entries_max = context.limits.input_files_max.saturating_add(ROOT_ENTRIES_ADDED_MAX);
         let in_root =
             LeftoverScan { is_of_exec_root: true, entries_max, ..scan }.run(&root.directory)?;
-        if let Some(name) = state.ambiguous.or(in_root.ambiguous) {
+        if let Some(name) = state.ambiguous.as_ref().or(in_root.ambiguous.as_ref()) {
             let why = format!("{name:?} has an old time or is a symlink, so a tool may mistake it");
             return Err(ExecError::InvalidOutput(why));
         } else if in_root.entries > entries_max {
             return Err(ExecError::TooLarge("the action has left too many files".to_owned()));
         }
+        Ok(Some(CheckedState { leftovers: state, versions, ended_ms }))
+    }
+
+    /// Stores the files of the new state.
+    pub(crate) fn collect(
+        &self,
+        context: &WorkerContext,
+        job: &WorkerJob,
+        root: &ExecRoot,
+        CheckedState { leftovers: state, versions, ended_ms }: CheckedState,
+        run_time: Duration,
+    ) -> Result<CollectedState, ExecError> {
+        let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
         collector.function = action.digest.function();
@@ -218,7 +237,7 @@ impl WarmRun {
         let facts = WarmState { saves: self.saves() + 1, input_shift, ended_ms, bytes };
         let record = store_state(&mut collector, versions, &facts)?;
         let is_for_all = state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN;
-        Ok(Some(CollectedState { record, bytes, is_for_all }))
+        Ok(CollectedState { record, bytes, is_for_all })
     }
 
     fn check_size(
