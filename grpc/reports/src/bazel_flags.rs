@@ -41,6 +41,8 @@ impl BazelFlags {
         let [ca, certificate, key] = self.tls_files.each_ref().map(Option::as_deref);
         let flags = [
             flag(if self.executes { "remote_executor" } else { "remote_cache" }, Some(&self.url)),
+            // The downloader needs a cache, also in a build that turns the executor off.
+            flag("remote_cache", (self.executes && self.downloads).then_some(&self.url)),
             flag("experimental_remote_downloader", self.downloads.then_some(&self.url)),
             self.downloads.then(|| "--experimental_remote_downloader_local_fallback".to_owned()),
             flag("remote_instance_name", self.instance.as_deref()),

@@ -375,6 +375,8 @@ fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
     for (bazelrc, said, conflict) in [
         ("build --jobs=2 --remote_cache=\nbuild:local --bes_backend=", "", ""),
         (&own, "", ""),
+        ("build --remote_instance_name=team", "", ""),
+        ("build --remote_instance_name=a\nbuild --bes_backend=b", "_name (.bazelrc:1)", ""),
         ("common --remote_http_cache=http://old", "overrides: --remote_cache (.bazelrc:1).", ""),
         ("import %workspace%/tools/rc", "overrides: --remote_executor (tools/rc:2).", ""),
         ("build --config=a\ncommon:a --bes_backend=old", "--bes_backend (.bazelrc:2)", "=a "),
@@ -399,6 +401,11 @@ fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
             assert_eq!(output.contains("rc:"), !conflict.is_empty(), "{bazelrc}\n{output}");
         }
     }
+    team.shell.write("work/.bazelrc", "");
+    team.shell.write("work/a/b/.bazelrc", "test --remote_cache=old --remote_header=key=secret");
+    let job = "cd work; touch a/b/MODULE.bazel; CI=true ringforge login <~/admin
+        (cd a/b; ringforge doctor --node); ringforge login <~/admin";
+    assert!(!team.shell.run(job).contains("rc:"), "a workspace within a job's checkout");
     // Lines that a later commit brings.
     team.shell.write("work/.bazelrc", "test --remote_cache=old\nbuild --remote_header=a=b");
     let output = team.shell.run("cd work; ringforge doctor --node");

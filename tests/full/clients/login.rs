@@ -78,9 +78,12 @@ fn log_in_to_a_project_with_an_earlier_service(version: &str) {
         python3 -m http.server --bind 127.0.0.1 8000 >/dev/null 2>&1 &
         ringforge serve >log 2>&1 & wait_for log
         until curl -sf 127.0.0.1:8000/page; do sleep 0.05; done
-        cd work; echo 1 >app/in.txt; ringforge login <~/alice
+        export CI=true CI_JOB_ID=1; cd work; echo 1 >app/in.txt; ringforge login <~/alice
         ringforge doctor --node | grep '0 errors, 0 warnings'
         bazel query 'deps(//app:fetched, 1)'; bazel build //app:all; bazel cquery //app:main
+        # The next job finds the server running.
+        ringforge logout; CI_JOB_ID=2; ringforge login <~/alice
+        bazel build --remote_executor= //app:all
         curl -sfk --oauth2-bearer $(grep -o 'rf_[^/]*' ~/admin) https://127.0.0.1:8980/metrics |
             grep 'FetchBlob.* [1-9][0-9]*$'
         kill $!; wait $!; echo 2 >app/in.txt
@@ -135,7 +138,8 @@ fn overlapping_jobs(random: &mut Random) -> String {
         // The steps of a job follow each other, and may overlap with those of other checkouts.
         let _ = writeln!(
             script,
-            "wait ${{steps[{checkout}]}}\n(cd {checkout}; {step}) & steps[{checkout}]=$!"
+            "wait ${{steps[{checkout}]}}\n\
+             (export CI_JOB_ID={job}; cd {checkout}; {step}) & steps[{checkout}]=$!"
         );
         if random.below(2) == 0 {
             script += "wait $!\n";

@@ -10,6 +10,8 @@ pub(super) enum Kind {
     Endpoint,
     /// Another flag that this value turns off.
     Off(&'static str),
+    /// A project may choose one at this node, so it is cleared only beside another service.
+    Instance,
     /// Bazel collects all values, so only an invocation policy removes one.
     Header,
     /// Bazel takes an empty value literally, so this needs the policy too.
@@ -22,12 +24,12 @@ const FLAGS: [(&str, &[&str], Kind); 23] = [
     ("remote_cache", &["remote_http_cache"], Kind::Endpoint),
     ("experimental_remote_downloader", &["remote_downloader"], Kind::Endpoint),
     ("bes_backend", &[], Kind::Endpoint),
-    ("remote_instance_name", &[], Kind::Off("")),
+    ("remote_instance_name", &[], Kind::Instance),
     ("remote_bytestream_uri_prefix", &[], Kind::Off("")),
-    ("remote_proxy", &["remote_cache_proxy"], Kind::Off("")),
-    ("bes_instance_name", &["project_id"], Kind::Off("")),
+    ("remote_proxy", &["remote_cache_proxy"], Kind::Literal),
+    ("bes_instance_name", &["project_id"], Kind::Instance),
     ("bes_results_url", &[], Kind::Off("")),
-    ("bes_proxy", &[], Kind::Off("")),
+    ("bes_proxy", &[], Kind::Literal),
     ("google_default_credentials", &["auth_enabled"], Kind::Off("false")),
     ("remote_header", &[], Kind::Header),
     ("remote_cache_header", &[], Kind::Header),
@@ -72,7 +74,7 @@ fn completed(flags: Vec<String>) -> String {
             _ if flags.iter().any(|flag| flag.starts_with(&start)) => None,
             Kind::Endpoint => Some(start),
             Kind::Off(value) => Some(start + value),
-            Kind::Header | Kind::Literal => None,
+            Kind::Instance | Kind::Header | Kind::Literal => None,
         }
     });
     Vec::from_iter(flags.iter().cloned().chain(off).map(|flag| bazel_word(&flag))).join(" ")
@@ -101,6 +103,9 @@ pub(super) fn undo_lines(settings: &str) -> String {
     let mut flags = Vec::new();
     if settings.contains("--noremote_upload_local_results") {
         flags.push("--remote_upload_local_results".to_owned());
+    }
+    if settings.contains("--remote_instance_name=") {
+        flags.push("--remote_instance_name=".to_owned());
     }
     if settings.contains("--tls_certificate=") {
         let mut files =

@@ -25,6 +25,7 @@ use tonic::transport::Uri;
 const CACHED_FOR: Duration = Duration::from_secs(60);
 /// The server may outlive a CI job that was killed, and the next job must not get its token.
 const CACHED_FOR_JOB: Duration = Duration::from_secs(3);
+const EVENTS_SERVICE: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Deserialize)]
@@ -38,11 +39,17 @@ pub(crate) fn run() -> anyhow::Result<()> {
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
     let job = SavedLogin::of_job();
     let cached_for = if job.is_some() { CACHED_FOR_JOB } else { CACHED_FOR };
+    // For build events, Bazel runs this with the variables of its server's first command.
+    let is_for_events = |login: &&SavedLogin| {
+        login.is_of_other_job() && uri.contains(EVENTS_SERVICE) && is_request_to(&login.node, &uri)
+    };
+    let of_job = job.as_ref().filter(is_for_events).map(|login| login.connect_settings().headers);
     let saved = job.into_iter().chain(SavedLogin::all()).map(|login| login.node);
     let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
-    let headers = match nodes.find(|node| is_request_to(node, &uri)) {
-        Some(node) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
-        None => {
+    let headers = match (of_job, nodes.find(|node| is_request_to(node, &uri))) {
+        (Some(headers), _) => headers,
+        (_, Some(node)) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
+        (None, None) => {
             let value = uri.parse::<Uri>().ok().and_then(|uri| netrc_authorization(uri.host()?));
             Vec::from_iter(value.map(|value| ("Authorization".to_owned(), value)))
         }

@@ -315,8 +315,8 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
     };
     let events = if offer.identity.is_some() { flags.events() } else { Vec::new() };
     let mut text = "# Each `ringforge login` replaces this file.\n".to_owned();
-    // A Bazel server keeps a token for a while. It restarts when a startup flag changes.
-    let token = short_hash(login.token.as_bytes());
+    // A Bazel server keeps a token and its helper's variables, until a startup flag changes.
+    let token = short_hash(format!("{} {}", login.token, login_directory()?.display()).as_bytes());
     text += &format!("startup --host_jvm_args=-Dringforge.login={token}\n");
     for starts in [PLAIN_LINES, CONFIG_LINES] {
         text += &connection_lines(starts, &flags.remote(), &events);

@@ -2,7 +2,9 @@
 
 use crate::{
     login::{
-        connection_flags::{Kind, POLICY_FLAG, command_line, kind_of, policy_line, usual_name},
+        connection_flags::{
+            Kind, PLAIN_LINES, POLICY_FLAG, command_line, kind_of, policy_line, usual_name,
+        },
         rc_files::{RcFiles, RcOption},
         scope::is_general,
     },
@@ -17,7 +19,7 @@ use std::{
 /// Beyond these, a project's configurations are not checked and its lines are not listed.
 const CONFIGS_MAX: usize = 1000;
 const LISTED_MAX: usize = 20;
-const REMEDY: &str = "run `ringforge login` in this workspace, or else remove those lines";
+const REMEDY: &str = "remove those lines; if they are newer than the login, log in again here";
 
 pub(super) struct ProjectFlags<'a> {
     login: &'a SavedLogin,
@@ -58,23 +60,27 @@ impl<'a> ProjectFlags<'a> {
         match name {
             "tls_certificate" => self.login.ca.is_some(),
             "tls_client_certificate" | "tls_client_key" => self.login.cert.is_some(),
+            "remote_instance_name" => !self.login.instance.is_empty(),
             _ => false,
         }
+    }
+
+    /// Whether a foreign line names this node, or else whether one names another service.
+    fn has_endpoint(&self, is_node: bool) -> bool {
+        self.foreign().any(|(it, kind)| kind == Kind::Endpoint && self.names_node(it) == is_node)
     }
 
     /// The headers and credentials that are meant for another service, and that no flag overrides.
     /// Those of a project that names only this node may be for a proxy in front of it.
     fn leftovers(&self) -> impl Iterator<Item = &RcOption> {
-        let endpoints = self.foreign().filter(|(_, kind)| *kind == Kind::Endpoint);
-        let is_node: BTreeSet<bool> = endpoints.map(|(it, _)| self.names_node(it)).collect();
-        let (names_node, names_other) = (is_node.contains(&true), is_node.contains(&false));
+        let [names_node, names_other] = [true, false].map(|is_node| self.has_endpoint(is_node));
         let is_left = move |(option, kind): &(&RcOption, Kind)| match kind {
             Kind::Header => {
                 let is_token = option.value.to_lowercase().starts_with("authorization=");
                 names_other || !names_node || is_token
             }
             Kind::Literal => names_other && !self.is_set_by_login(option.name),
-            Kind::Endpoint | Kind::Off(_) => false,
+            Kind::Endpoint | Kind::Off(_) | Kind::Instance => false,
         };
         self.foreign().filter(is_left).map(|(option, _)| option)
     }
@@ -83,17 +89,24 @@ impl<'a> ProjectFlags<'a> {
         self.files.options.iter().find(|it| it.name == POLICY_FLAG && it.command == "startup")
     }
 
-    /// The lines that this project needs besides the login's settings: for each command whose own
-    /// lines would win, and to remove the leftovers.
-    pub(super) fn overrides(&self) -> String {
-        let mut commands = BTreeSet::new();
-        self.compare("", |command, _, is_used| commands.extend(is_used.then_some(command)));
-        let mut lines: String = commands.into_iter().filter_map(command_line).collect();
-        let names: BTreeSet<&str> = self.leftovers().map(|option| option.name).collect();
-        if !names.is_empty() && self.policy().is_none() {
-            lines += &policy_line(names.into_iter());
+    /// The lines that these projects need before the login's settings: for each command whose own
+    /// lines would win, to clear another service's instance, and to remove the leftovers.
+    pub(super) fn overrides(projects: &[Self]) -> String {
+        let (mut lines, mut names) = (BTreeSet::new(), BTreeSet::new());
+        for project in projects {
+            project.compare("", |command, option, is_used| {
+                if kind_of(option.name) == Some(Kind::Instance) {
+                    lines.extend(PLAIN_LINES.map(|start| format!("{start} --{}=\n", option.name)));
+                } else if is_used {
+                    lines.extend(command_line(command));
+                }
+            });
+            names.extend(project.leftovers().map(|option| option.name));
         }
-        lines
+        if !names.is_empty() && projects.iter().all(|project| project.policy().is_none()) {
+            lines.insert(policy_line(names.into_iter()));
+        }
+        lines.into_iter().collect()
     }
 
     fn is_removed(&self, option: &RcOption) -> bool {
@@ -105,15 +118,18 @@ impl<'a> ProjectFlags<'a> {
     /// and whether Bazel uses that option.
     fn compare<'s>(&'s self, config: &str, mut visit: impl FnMut(&'s str, &'s RcOption, bool)) {
         let options = self.files.options.iter().filter(|it| it.command != "startup");
+        let names_other = self.has_endpoint(false);
         for command in BTreeSet::from_iter(options.map(|option| &*option.command)) {
             let all = self.files.in_effect(command, config);
             let last = BTreeMap::from_iter(all.iter().map(|it| (it.name, *it)));
             let own = all.iter().filter(|it| self.is_own(it));
             let own = BTreeMap::from_iter(own.map(|it| (it.name, &it.value)));
             for option in all.iter().filter(|it| !self.is_own(it) && !it.is_off()) {
-                let can_override =
-                    matches!(kind_of(option.name), Some(Kind::Endpoint | Kind::Off(_)))
-                        || self.is_set_by_login(option.name);
+                let can_override = match kind_of(option.name) {
+                    Some(Kind::Endpoint | Kind::Off(_)) => true,
+                    Some(Kind::Instance) if names_other => true,
+                    _ => self.is_set_by_login(option.name),
+                };
                 let is_used = std::ptr::eq(last[option.name], *option);
                 let is_equal = own.get(option.name) == Some(&&option.value);
                 if can_override && !is_equal && !self.names_node(option) {
@@ -148,6 +164,7 @@ impl<'a> ProjectFlags<'a> {
             return Vec::new();
         }
         let configs = self.files.options.iter().map(|option| &*option.config).chain([""]);
+        let configs = configs.filter(|config| !self.files.is_automatic(config));
         let mut by_config: BTreeMap<&str, Vec<&RcOption>> = BTreeMap::new();
         for config in BTreeSet::from_iter(configs).into_iter().take(CONFIGS_MAX) {
             self.compare(config, |_, option, is_used| {

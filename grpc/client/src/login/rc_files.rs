@@ -114,6 +114,11 @@ impl RcFiles {
         }
     }
 
+    /// Whether Bazel adds this configuration by itself.
+    pub(super) fn is_automatic(&self, config: &str) -> bool {
+        config == env::consts::OS && self.options.iter().any(|it| it.name == PLATFORM_FLAG)
+    }
+
     /// The options of `bazel COMMAND --config=CONFIG`. A later one overrides an earlier one.
     pub(super) fn in_effect(&self, command: &str, config: &str) -> Vec<&RcOption> {
         let inherited: &[&str] = match command {

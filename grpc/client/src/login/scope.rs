@@ -16,7 +16,7 @@ use crate::{
         saved_login::{
             BAZELRC_FILE, LOGIN_FILE, SavedLogin, UNDO_FILE, login_directory, short_hash,
         },
-        workspace::{find_workspace, has_line, import_line, workspace_of},
+        workspace::{find_workspace, has_line, import_line, workspace_of, workspaces_in},
     },
     private_files::{create_private_directory, rewrite_file},
     system_calls::create_directory_like_parent,
@@ -210,7 +210,7 @@ fn set_up_checkout(
     // They are kept with the login, so that they end with it.
     let hash = short_hash(file.as_os_str().as_encoded_bytes());
     let overrides = login.directory()?.join(hash + ".bazelrc");
-    let own = [import_line(&login.bazel_file()?), import_line(&overrides)];
+    let own = [import_line(&overrides), import_line(&login.bazel_file()?)];
     let mut lines = [checkout_file::header()?, own].concat().join("\n") + "\n";
     if let Some(cpu) = foreign_executors {
         write_checkout_file(&directory.join("BUILD.bazel"), &cpu.build_file())?;
@@ -219,7 +219,9 @@ fn set_up_checkout(
     ignore_absence(fs::remove_file(&overrides))?;
     write_checkout_file(&file, &lines)?;
     add_to_home(imports)?;
-    rewrite_file(&overrides, &ProjectFlags::read(login, root)?.overrides())
+    let roots = workspaces_in(root, if login.job.is_some() { NESTING_MAX } else { 0 });
+    let projects = roots.iter().map(|root| ProjectFlags::read(login, root));
+    rewrite_file(&overrides, &ProjectFlags::overrides(&projects.collect::<Result<Vec<_>, _>>()?))
 }
 
 /// Other users of the checkout may read the file, which has no secret, and may own it.

@@ -8,14 +8,32 @@ use std::{
 };
 
 const ROOT_FILES: [&str; 4] = ["MODULE.bazel", "REPO.bazel", "WORKSPACE", "WORKSPACE.bazel"];
+/// Directories of one depth that are searched for workspaces.
+const LEVEL_DIRECTORIES_MAX: usize = 100_000;
 
 pub(crate) fn find_workspace() -> Option<PathBuf> {
     workspace_of(&env::current_dir().ok()?)
 }
 
+fn is_root(directory: &Path) -> bool {
+    ROOT_FILES.iter().any(|name| directory.join(name).is_file())
+}
+
 pub(crate) fn workspace_of(path: &Path) -> Option<PathBuf> {
-    let is_root = |directory: &&Path| ROOT_FILES.iter().any(|name| directory.join(name).is_file());
-    path.ancestors().find(is_root).map(Path::to_owned)
+    path.ancestors().find(|directory| is_root(directory)).map(Path::to_owned)
+}
+
+/// `root`, and the workspaces with a `.bazelrc` of their own up to `depth` directories below it.
+pub(crate) fn workspaces_in(root: &Path, depth: usize) -> Vec<PathBuf> {
+    let (mut found, mut level) = (vec![root.to_owned()], vec![root.to_owned()]);
+    for _ in 0..depth {
+        let entries = level.iter().flat_map(|parent| parent.read_dir().into_iter().flatten());
+        let directories = entries.flatten().filter(|it| it.file_type().is_ok_and(|it| it.is_dir()));
+        level = directories.map(|entry| entry.path()).take(LEVEL_DIRECTORIES_MAX).collect();
+        found
+            .extend(level.iter().filter(|it| it.join(".bazelrc").exists() && is_root(it)).cloned());
+    }
+    found
 }
 
 pub(crate) fn import_line(file: &Path) -> String {
