@@ -341,9 +341,18 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
         ("export CI_JOB_ID=1; ringforge status", "token:two", "two two two two"),
         ("cd a; export CI_JOB_ID=2; ! ringforge status", "another CI job", "- - two -"),
         ("cd a; CI_JOB_ID=2 ringforge logout", "not logged in", "two two two -"),
+        ("cd a; ! CI_JOB_ID=1 ringforge login none", "invitation", "two two two -"),
+        // Without IDs, nothing tells that this job is not the one that has logged in.
+        ("cd b; ! ringforge login none", "invitation", "two two - -"),
+        ("cd b; RUNNER_TRACKING_ID=github_1 ringforge login <~/one", "token:one", "two two one -"),
+        ("export RUNNER_TRACKING_ID=github_2", "", "two two - -"),
+        ("export RUNNER_TRACKING_ID=0", "", "two two one -"),
         ("cd b/sub; ringforge logout", "Logged out", "two two - -"),
         ("cd a; ringforge logout; ls ~/.config/ringforge/jobs", "Logged out", "- - - -"),
         ("ringforge login <~/one", "All jobs of this Unix user", "one one one one"),
+        ("cd a; ringforge login <~/two", "token:two", "two two one one"),
+        ("echo >$(echo .config/ringforge/jobs/*/login.json)", "", "- - one one"),
+        ("cd a; ringforge logout", "damaged", "one one one one"),
     ] {
         let output = runner.run(&format!("export CI=true; {command}\n{callers}"));
         assert!(output.contains(printed), "{command}: {output}");
@@ -383,6 +392,13 @@ fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
         ("build --remote_header=key=secret", "command line: --remote_header (.bazelrc:1).", ""),
         (policy, "", "--bes_header (.bazelrc:2) would also apply to this node"),
         ("info --remote_cache=old", "overrides: --remote_cache (.bazelrc:1).", ""),
+        ("build --credential_helper=/a --credential_helper=other=/b", "", ""),
+        (
+            "test --credential_helper=localhost=/a",
+            "overrides: --credential_helper (.bazelrc:1)",
+            "",
+        ),
+        ("build:a --credential_helper=localhost=/a", "", "with --credential_helper (.bazelrc:1)"),
         (
             "build:ci --config=rbe\nbuild:rbe --remote_executor=old",
             "",
@@ -412,6 +428,22 @@ fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
     let conflicts =
         ["--remote_cache (.bazelrc:1) instead of", "--remote_header (.bazelrc:2) would"];
     ringforge_tests::assert_contains(&output, &conflicts);
+}
+
+#[test]
+fn a_login_names_the_properties_that_the_node_refuses() {
+    ringforge_tests::require_root!();
+    let team = Team::start(&[("EXECUTION__ENABLED", "true")]);
+    team.shell.write("work/MODULE.bazel", "");
+    for (system, is_refused) in [("linux", false), ("darwin", true)] {
+        let bazelrc = format!("build --remote_default_exec_properties=OSFamily={system}");
+        team.shell.write("work/.bazelrc", &bazelrc);
+        for command in ["login <~/admin", "doctor --node"] {
+            let output = team.shell.run(&format!("cd work; ringforge {command}"));
+            let line = "refuses actions with --remote_default_exec_properties (.bazelrc:1)";
+            assert_eq!(output.contains(line), is_refused, "{command}: {output}");
+        }
+    }
 }
 
 #[test]

@@ -1,27 +1,36 @@
 //! Finds what keeps Bazel from using a login that works for this binary.
 
 use crate::{
-    login::project_flags::ProjectFlags,
-    node_client::{credentials::variable, saved_login::SavedLogin, workspace::find_workspace},
+    login::{connection_flags::split_helper, project_flags::ProjectFlags},
+    node_client::{
+        CONNECT_TIMEOUT, NodeClient, credentials::variable, saved_login::SavedLogin, status_text,
+        workspace::find_workspace,
+    },
+    probe::run_probe,
     system::System,
     system_calls::mode_of,
 };
 use base::text_file::read_text_file;
 use protocol::pem_files::certificate_expiry;
 use std::{
+    collections::BTreeMap,
     fs, io,
     process::{Command, Stdio},
     sync::mpsc,
     thread,
     time::{Duration, SystemTime},
 };
+use tonic::Code;
 
 /// The first version with `--credential_helper` and all other flags of a login.
 const VERSION_MIN: u32 = 7;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Each problem with its remedy.
-pub(crate) fn find_bazel_problems(login: &SavedLogin) -> Vec<(String, &'static str)> {
+pub(crate) async fn find_bazel_problems(
+    login: &SavedLogin,
+    node: &NodeClient,
+) -> Vec<(String, &'static str)> {
     let again = "run `ringforge login` again";
     let mut problems = Vec::new();
     if let Some(version) = bazel_version().filter(|version| *version < VERSION_MIN) {
@@ -49,16 +58,28 @@ pub(crate) fn find_bazel_problems(login: &SavedLogin) -> Vec<(String, &'static s
         && let Ok(flags) = ProjectFlags::read(login, &root)
     {
         problems.extend(flags.conflicts());
+        let remedy = "change those lines, or add --remote_executor= to use only the cache";
+        problems.extend(find_refused_properties(&flags, node).await.map(|text| (text, remedy)));
     }
     problems
+}
+
+/// A node refuses at once what no executor fits, so an action that takes longer was accepted.
+async fn find_refused_properties(flags: &ProjectFlags<'_>, node: &NodeClient) -> Option<String> {
+    let options = Some(flags.default_properties()).filter(|options| !options.is_empty())?;
+    let sorted = BTreeMap::from_iter(options.iter().filter_map(|it| it.value.split_once('=')));
+    let properties = Vec::from_iter(sorted);
+    let probe = tokio::time::timeout(CONNECT_TIMEOUT, run_probe(node, &properties));
+    let status = probe.await.ok()?.err()?;
+    matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument).then(|| {
+        format!("the node refuses actions with {}: {}", flags.list(&options), status_text(&status))
+    })
 }
 
 fn helper_path(login: &SavedLogin) -> Option<String> {
     let words = shlex::split(&fs::read_to_string(login.bazel_file().ok()?).ok()?)?;
     let helper = words.iter().find_map(|word| word.strip_prefix("--credential_helper="))?;
-    // A host may precede the path, and has no slash.
-    let path = helper.split_once('=').filter(|(host, _)| !host.contains('/')).map(|(_, path)| path);
-    Some(path.unwrap_or(helper).replace(r"\\", r"\"))
+    Some(split_helper(helper).1.replace(r"\\", r"\"))
 }
 
 fn is_program(path: &str) -> bool {

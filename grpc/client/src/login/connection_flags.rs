@@ -19,7 +19,7 @@ pub(super) enum Kind {
 }
 
 /// The name that Bazel 7 to 9 accept, other names of the same flag, and its kind.
-const FLAGS: [(&str, &[&str], Kind); 23] = [
+const FLAGS: [(&str, &[&str], Kind); 25] = [
     ("remote_executor", &[], Kind::Endpoint),
     ("remote_cache", &["remote_http_cache"], Kind::Endpoint),
     ("experimental_remote_downloader", &["remote_downloader"], Kind::Endpoint),
@@ -42,8 +42,13 @@ const FLAGS: [(&str, &[&str], Kind); 23] = [
     ("tls_client_key", &[], Kind::Literal),
     ("tls_authority_override", &[], Kind::Literal),
     ("experimental_remote_output_service", &["remote_output_service"], Kind::Literal),
+    (HELPER_FLAG, &["experimental_credential_helper"], Kind::Literal),
     (POLICY_FLAG, &[], Kind::Literal),
+    (PROPERTIES_FLAG, &[], Kind::Literal),
 ];
+pub(super) const HELPER_FLAG: &str = "credential_helper";
+/// No part of the connection, but a node may refuse what was meant for another service.
+pub(super) const PROPERTIES_FLAG: &str = "remote_default_exec_properties";
 /// A startup flag, which Bazel accepts only once.
 pub(super) const POLICY_FLAG: &str = "invocation_policy";
 
@@ -63,7 +68,14 @@ pub(super) fn usual_name(name: &str) -> Option<&'static str> {
 }
 
 pub(super) fn kind_of(usual_name: &str) -> Option<Kind> {
-    FLAGS.iter().find(|(name, ..)| *name == usual_name && *name != POLICY_FLAG).map(|it| it.2)
+    let found = FLAGS.iter().find(|(name, ..)| *name == usual_name).map(|it| it.2);
+    found.filter(|_| ![POLICY_FLAG, PROPERTIES_FLAG].contains(&usual_name))
+}
+
+/// The host and the path in a value of [`HELPER_FLAG`]. A host has no slash.
+pub(super) fn split_helper(value: &str) -> (Option<&str>, &str) {
+    let both = value.split_once('=').filter(|(host, _)| !host.contains('/'));
+    both.map_or((None, value), |(host, path)| (Some(host), path))
 }
 
 /// `flags`, and one that turns off each of the others.

@@ -5,12 +5,13 @@ use crate::{
     login::netrc::netrc_authorization,
     node_client::{
         ClientTlsArguments,
+        ci_job::CiJob,
         credentials::{connect_settings, variable},
-        saved_login::SavedLogin,
+        saved_login::{OTHER_JOB_TEXT, SavedLogin},
     },
     output,
 };
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use base::settings::NODE_VARIABLE;
 use serde::Deserialize;
 use serde_json::json;
@@ -37,27 +38,33 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let request = serde_json::from_reader(io::stdin().take(REQUEST_BYTES_MAX));
     let Request { uri } =
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
-    let job = SavedLogin::of_job();
+    let job = SavedLogin::of_job()?;
     let cached_for = if job.is_some() { CACHED_FOR_JOB } else { CACHED_FOR };
-    // For build events, Bazel runs this with the variables of its server's first command.
-    let is_for_events = |login: &&SavedLogin| {
-        login.is_of_other_job() && uri.contains(EVENTS_SERVICE) && is_request_to(&login.node, &uri)
-    };
-    let of_job = job.as_ref().filter(is_for_events).map(|login| login.connect_settings().headers);
-    let saved = job.into_iter().chain(SavedLogin::all()).map(|login| login.node);
-    let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
-    let headers = match (of_job, nodes.find(|node| is_request_to(node, &uri))) {
-        (Some(headers), _) => headers,
-        (_, Some(node)) => connect_settings(&node, &ClientTlsArguments::default())?.headers,
-        (None, None) => {
-            let value = uri.parse::<Uri>().ok().and_then(|uri| netrc_authorization(uri.host()?));
-            Vec::from_iter(value.map(|value| ("Authorization".to_owned(), value)))
-        }
-    };
+    let headers = find_headers(&uri, job)?;
     let headers: BTreeMap<_, _> =
         headers.into_iter().map(|(name, value)| (name, [value])).collect();
     let expires = humantime::format_rfc3339_seconds(SystemTime::now() + cached_for).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
+}
+
+fn find_headers(uri: &str, job: Option<SavedLogin>) -> anyhow::Result<Vec<(String, String)>> {
+    // For build events, Bazel runs this with the variables of its server's first command.
+    if let Some(login) = &job
+        && uri.contains(EVENTS_SERVICE)
+        && is_request_to(&login.node, uri)
+    {
+        ensure!(!login.job.iter().any(CiJob::is_other_than_bazel_command), OTHER_JOB_TEXT);
+        if login.is_of_other_job() {
+            return Ok(login.connect_settings().headers);
+        }
+    }
+    let saved = job.into_iter().chain(SavedLogin::all()).map(|login| login.node);
+    let mut nodes = variable(NODE_VARIABLE).into_iter().chain(saved);
+    if let Some(node) = nodes.find(|node| is_request_to(node, uri)) {
+        return Ok(connect_settings(&node, &ClientTlsArguments::default())?.headers);
+    }
+    let value = uri.parse::<Uri>().ok().and_then(|uri| netrc_authorization(uri.host()?));
+    Ok(Vec::from_iter(value.map(|value| ("Authorization".to_owned(), value))))
 }
 
 /// Bazel also asks for downloads from the node's host, which other servers may serve. For gRPC it

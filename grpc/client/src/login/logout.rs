@@ -4,7 +4,10 @@ use crate::{
     login::scope::{ignore_absence, narrow, remove_general_login},
     node_client::{
         checkout_file,
-        saved_login::{CA_FILE_PREFIX, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, login_directory},
+        saved_login::{
+            CA_FILE_PREFIX, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, job_directory_of_checkout,
+            login_directory,
+        },
         workspace::find_workspace,
     },
     output,
@@ -31,11 +34,15 @@ pub struct LogoutArguments {
 pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     let top = login_directory()?;
     let _lock = top.exists().then(checkout_file::lock_logins).transpose()?;
+    if SavedLogin::of_job().is_err() {
+        remove_login_unless_of_this_job()?;
+        return output::print_text("Removed the damaged login of this checkout.\n");
+    }
     let has_file = checkout_file::find().is_some();
     let chosen = match &arguments.node {
         Some(node) => SavedLogin::for_node(node)?,
         None if has_file => SavedLogin::current()?.filter(|login| !login.is_of_other_job()),
-        None => SavedLogin::of_job().or_else(|| SavedLogin::of_workspace(&find_workspace()?)),
+        None => SavedLogin::of_job()?.or_else(|| SavedLogin::of_workspace(&find_workspace()?)),
     };
     let is_one = arguments.node.is_some() || has_file;
     let directory = match &chosen {
@@ -52,6 +59,14 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
          server keeps its token until `bazel shutdown`.\n",
         chosen.as_ref().map_or("all nodes", |login| &login.node)
     ))
+}
+
+/// Removes this checkout's CI login, unless it is certainly that of the current job. A killed job
+/// may have left it, and not every CI system tells jobs apart.
+pub(super) fn remove_login_unless_of_this_job() -> anyhow::Result<()> {
+    let job = SavedLogin::of_job().ok().flatten().and_then(|login| login.job);
+    let left = job_directory_of_checkout().filter(|_| !job.is_some_and(|job| job.is_current()));
+    left.map_or(Ok(()), |directory| remove_directory(&directory))
 }
 
 pub(super) fn remove_directory(directory: &Path) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 //! 3. Store the login and its Bazel settings, and make Bazel import those (`scope.rs`).
 //! 4. Name the project's flags that it overrides, and those that override it.
 //!
-//! A login that fails leaves the previous one in place.
+//! A login that fails leaves the previous one in place, unless that may be another CI job's.
 
 pub mod bazel_check;
 mod connection_flags;
@@ -121,9 +121,14 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
     let text = arguments.invitation.read(&choice.unwrap_or_default())?;
     let lock = lock_logins()?;
-    let mut login = find_login(arguments, &text, usual)?;
-    let offer = node_client::block_on(fetch_offer(&login, arguments.system));
-    let offer = offer.inspect_err(|_| drop(logout::remove_unused_files()))?;
+    let found = find_login(arguments, &text, usual).and_then(|login| {
+        Ok((node_client::block_on(fetch_offer(&login, arguments.system))?, login))
+    });
+    if found.is_err() {
+        is_ci().then(logout::remove_login_unless_of_this_job).transpose()?;
+        drop(logout::remove_unused_files());
+    }
+    let (offer, mut login) = found?;
     let scope = choose_scope(arguments, &offer)?;
     let earlier = SavedLogin::of_user(&login.node).ok().flatten();
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
@@ -137,7 +142,8 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     logout::remove_unused_files()?;
     drop(lock);
     output::print_text(&summary(&login, &offer, &scope)?)?;
-    for (problem, remedy) in find_bazel_problems(&login) {
+    let problems = async { Ok(find_bazel_problems(&login, &open_node(&login)?).await) };
+    for (problem, remedy) in node_client::block_on(problems)? {
         output::print_message(&format!("{problem}: {remedy}"));
     }
     Ok(())
@@ -230,13 +236,13 @@ fn accept_invitation(text: &str, needs_ca: bool) -> anyhow::Result<SavedLogin> {
     Ok(SavedLogin { instance: invitation.instance, token: invitation.token, ..login })
 }
 
+fn open_node(login: &SavedLogin) -> anyhow::Result<NodeClient> {
+    let target = GrpcTarget::new(&login.connect_settings())?;
+    Ok(NodeClient::of_target(&target, &login.node, login.instance.clone()))
+}
+
 async fn fetch_offer(login: &SavedLogin, system: System) -> anyhow::Result<Offer> {
-    let url = &login.node;
-    let node = NodeClient::of_target(
-        &GrpcTarget::new(&login.connect_settings())?,
-        url,
-        login.instance.clone(),
-    );
+    let (url, node) = (&login.node, open_node(login)?);
     let connection = node.connection.clone();
     let fetch = || call_with_timeout(url, Capabilities::fetch(&connection, &login.instance));
     let started = Instant::now();
@@ -289,9 +295,7 @@ impl Offer {
 }
 
 fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::Result<String> {
-    // Bazel can't limit a helper to an IPv6 address. The helper checks the address itself.
-    let host = login.authority().rsplit_once(':').map(|(host, _)| host);
-    let scope = host.filter(|host| !host.contains([':', '_'])).map(|host| format!("{host}="));
+    let scope = login.helper_host().map(|host| format!("{host}="));
     let files = [&login.ca, &login.cert, &login.key];
     // The role `ci` may store results, and CI has no terminal.
     let is_person = !is_ci() && (io::stdout().is_terminal() || !offer.stores_results);

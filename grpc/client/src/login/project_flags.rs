@@ -3,7 +3,8 @@
 use crate::{
     login::{
         connection_flags::{
-            Kind, PLAIN_LINES, POLICY_FLAG, command_line, kind_of, policy_line, usual_name,
+            HELPER_FLAG, Kind, PLAIN_LINES, POLICY_FLAG, PROPERTIES_FLAG, command_line, kind_of,
+            policy_line, split_helper, usual_name,
         },
         rc_files::{RcFiles, RcOption},
         scope::is_general,
@@ -34,7 +35,10 @@ impl<'a> ProjectFlags<'a> {
     pub(super) fn read(login: &'a SavedLogin, root: &'a Path) -> anyhow::Result<Self> {
         let login_directory = login_directory()?;
         let other_login = (!is_general(login)).then(|| login_directory.join(BAZELRC_FILE));
-        let files = RcFiles::of_workspace(root, usual_name);
+        let mut files = RcFiles::of_workspace(root, usual_name);
+        // Bazel uses the helper with the most specific host, so no other competes with the login's.
+        let host = login.helper_host();
+        files.options.retain(|it| it.name != HELPER_FLAG || split_helper(&it.value).0 == host);
         Ok(Self { login, root, files, login_directory, other_login })
     }
 
@@ -61,8 +65,16 @@ impl<'a> ProjectFlags<'a> {
             "tls_certificate" => self.login.ca.is_some(),
             "tls_client_certificate" | "tls_client_key" => self.login.cert.is_some(),
             "remote_instance_name" => !self.login.instance.is_empty(),
-            _ => false,
+            _ => name == HELPER_FLAG,
         }
+    }
+
+    /// The platform properties with which Bazel sends actions to the node, unless a platform has any.
+    pub(super) fn default_properties(&self) -> Vec<&RcOption> {
+        let all = self.files.in_effect("build", "");
+        let executor = all.iter().rfind(|it| it.name == "remote_executor");
+        let executes = executor.is_some_and(|it| self.names_node(it));
+        all.into_iter().filter(|it| executes && it.name == PROPERTIES_FLAG).collect()
     }
 
     /// Whether a foreign line names this node, or else whether one names another service.
@@ -201,7 +213,7 @@ impl<'a> ProjectFlags<'a> {
     }
 
     /// Without the values, which may be secrets.
-    fn list(&self, options: &[&RcOption]) -> String {
+    pub(super) fn list(&self, options: &[&RcOption]) -> String {
         let places = BTreeSet::from_iter(options.iter().map(|it| (&it.file, it.line, it.name)));
         let describe = |(file, line, name): &(&PathBuf, usize, &str)| {
             let file = file.strip_prefix(self.root).unwrap_or(file);

@@ -197,7 +197,8 @@ fn set_up_checkout(
     let (file, directory) = (root.join(name), root.join(checkout_file::DIRECTORY));
     if let Some(earlier) = checkout_file::existing(root) {
         let is_here = |other: &SavedLogin| other.job.iter().any(|job| job.checkout == root);
-        if let Some(other) = SavedLogin::of_job().filter(|it| is_here(it) && login.job.is_none()) {
+        let other = SavedLogin::of_job().ok().flatten();
+        if let Some(other) = other.filter(|it| is_here(it) && login.job.is_none()) {
             remove_directory(&other.directory()?)?;
         }
         if earlier != file {

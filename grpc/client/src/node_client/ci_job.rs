@@ -2,22 +2,28 @@
 
 use crate::node_client::credentials::variable;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{collections::BTreeMap, fs, path::PathBuf};
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
 /// They tell jobs apart on GitHub Actions, GitLab, Buildkite, Jenkins, Azure and CircleCI.
-const JOB_VARIABLES: [&str; 9] = [
+const JOB_VARIABLES: [&str; 10] = [
     "GITHUB_RUN_ID",
     "GITHUB_RUN_ATTEMPT",
     "GITHUB_JOB",
     "RUNNER_NAME",
+    TRACKING_VARIABLE,
     "CI_JOB_ID",
     "BUILDKITE_JOB_ID",
     "BUILD_TAG",
     "SYSTEM_JOBID",
     "CIRCLE_WORKFLOW_JOB_ID",
 ];
+/// Only this one tells the jobs of a GitHub matrix apart. Steps overwrite it to keep a Bazel server.
+const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
+const TRACKING_PREFIX: &str = "github_";
+
+type Variables = BTreeMap<String, String>;
 
 pub(crate) fn is_ci() -> bool {
     let is_set = |name| variable(name).is_some_and(|value| !matches!(&*value, "false" | "0"));
@@ -27,11 +33,33 @@ pub(crate) fn is_ci() -> bool {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct CiJob {
     pub checkout: PathBuf,
-    variables: BTreeMap<String, String>,
+    variables: Variables,
 }
 
-fn job_variables() -> BTreeMap<String, String> {
-    JOB_VARIABLES.iter().filter_map(|name| Some(((*name).to_owned(), variable(name)?))).collect()
+fn is_job_variable((name, value): &(String, String)) -> bool {
+    JOB_VARIABLES.contains(&&**name)
+        && (name != TRACKING_VARIABLE || value.starts_with(TRACKING_PREFIX))
+}
+
+fn job_variables() -> Variables {
+    let read = |name: &&str| Some(((*name).to_owned(), variable(name)?));
+    JOB_VARIABLES.iter().filter_map(read).filter(is_job_variable).collect()
+}
+
+/// Those of the Bazel command for which its server has started this process. Bazel notes the
+/// command's process in the lock file of its output base. `None` without Linux's /proc.
+fn job_variables_of_bazel_command() -> Option<Variables> {
+    let read = |path: String| Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned());
+    let status = read("/proc/self/status".to_owned())?;
+    let server = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim();
+    let words = read(format!("/proc/{server}/cmdline"))?;
+    let output_base = words.split('\0').find_map(|word| word.strip_prefix("--output_base="))?;
+    let lock = read(format!("{output_base}/lock"))?;
+    let command: u32 = lock.lines().find_map(|line| line.strip_prefix("pid="))?.parse().ok()?;
+    let environment = read(format!("/proc/{command}/environ"))?;
+    let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
+    let pairs = pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
+    Some(pairs.filter(|pair| !pair.1.is_empty() && is_job_variable(pair)).collect())
 }
 
 impl CiJob {
@@ -44,8 +72,18 @@ impl CiJob {
         !self.variables.is_empty() && self.variables == job_variables()
     }
 
-    /// Whether this process certainly belongs to another. A job's containers may lack variables.
+    /// Whether this process certainly belongs to another.
     pub(crate) fn is_other(&self) -> bool {
-        self.variables.iter().any(|(name, value)| variable(name).is_some_and(|own| own != *value))
+        self.differs_from(&job_variables())
+    }
+
+    /// Whether the Bazel command that this credential helper serves certainly belongs to another.
+    pub(crate) fn is_other_than_bazel_command(&self) -> bool {
+        job_variables_of_bazel_command().is_some_and(|variables| self.differs_from(&variables))
+    }
+
+    /// A job's containers may lack variables.
+    fn differs_from(&self, other: &Variables) -> bool {
+        self.variables.iter().any(|(name, value)| other.get(name).is_some_and(|it| it != value))
     }
 }

@@ -31,6 +31,8 @@ pub(crate) const NODES_DIRECTORY: &str = "nodes";
 const JOBS_DIRECTORY: &str = "jobs";
 /// The files with fetched CAs begin with this. Each CA has its own.
 pub(crate) const CA_FILE_PREFIX: &str = "ca-";
+pub(crate) const OTHER_JOB_TEXT: &str =
+    "the login in this checkout belongs to another CI job: run `ringforge login`";
 
 /// Has no `Debug`, because of the token.
 #[derive(Default, Serialize, Deserialize)]
@@ -65,6 +67,17 @@ fn node_directory(address: &str) -> anyhow::Result<PathBuf> {
         .join(System::CURRENT.node_directory_name(authority.as_str())))
 }
 
+fn job_directories() -> impl Iterator<Item = PathBuf> {
+    let jobs = login_directory().ok().and_then(|top| top.join(JOBS_DIRECTORY).read_dir().ok());
+    jobs.into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// The directory of the CI login that the checkout around the working directory imports.
+pub(crate) fn job_directory_of_checkout() -> Option<PathBuf> {
+    let file = checkout_file::find()?;
+    job_directories().find(|directory| has_line(&file, &import_line(&directory.join(BAZELRC_FILE))))
+}
+
 /// A name that stands for a path or a token, and does not reveal it.
 pub(crate) fn short_hash(bytes: &[u8]) -> String {
     hex(&Digest::of(bytes).hash()[..8])
@@ -91,21 +104,25 @@ impl SavedLogin {
     }
 
     pub(crate) fn of_all_jobs() -> Vec<Self> {
-        let jobs = login_directory().ok().and_then(|top| top.join(JOBS_DIRECTORY).read_dir().ok());
-        let jobs = jobs.into_iter().flatten().flatten();
-        jobs.filter_map(|entry| Self::read(&entry.path()).ok()?).collect()
+        job_directories().filter_map(|directory| Self::read(&directory).ok()?).collect()
     }
 
     /// The CI login of the checkout around the working directory. Elsewhere it is this job's, or
     /// the only login of a person who has used an invitation of the role `ci`.
-    pub(crate) fn of_job() -> Option<Self> {
-        let jobs = Self::of_all_jobs();
-        if let Some(file) = checkout_file::find() {
-            return jobs.into_iter().find(|login| login.is_imported_by(&file));
+    ///
+    /// # Errors
+    /// The checkout's is damaged. The user's login must not take its place.
+    pub(crate) fn of_job() -> anyhow::Result<Option<Self>> {
+        if let Some(directory) = job_directory_of_checkout() {
+            let missing = "the login in this checkout is incomplete: run `ringforge login` again";
+            return Self::read(&directory)?.context(missing).map(Some);
+        } else if checkout_file::find().is_some() {
+            return Ok(None);
         }
+        let jobs = Self::of_all_jobs();
         let is_only =
             jobs.len() == 1 && !is_ci() && find_workspace().is_none() && Self::all().is_empty();
-        jobs.into_iter().find(|login| is_only || login.job.as_ref().is_some_and(CiJob::is_current))
+        Ok(jobs.into_iter().find(|login| is_only || login.job.iter().any(CiJob::is_current)))
     }
 
     /// Whether an earlier job has left it in this checkout.
@@ -125,7 +142,7 @@ impl SavedLogin {
 
     /// The login that commands use in the working directory.
     pub(crate) fn current() -> anyhow::Result<Option<Self>> {
-        if let Some(login) = Self::of_job() {
+        if let Some(login) = Self::of_job()? {
             return Ok(Some(login));
         } else if let Some(file) = checkout_file::find() {
             return Ok(Self::all().into_iter().find(|login| login.is_imported_by(&file)));
@@ -183,13 +200,10 @@ impl SavedLogin {
 
     /// The login, if it is for this address. No other server may get its token.
     pub(crate) fn for_node(address: &str) -> anyhow::Result<Option<Self>> {
-        let Some(login) = Self::of_job().filter(|login| login.is_for(address)) else {
+        let Some(login) = Self::of_job()?.filter(|login| login.is_for(address)) else {
             return Self::of_user(address);
         };
-        ensure!(
-            !login.is_of_other_job(),
-            "the login in this checkout belongs to another CI job: run `ringforge login`"
-        );
+        ensure!(!login.is_of_other_job(), OTHER_JOB_TEXT);
         Ok(Some(login))
     }
 
@@ -210,6 +224,13 @@ impl SavedLogin {
 
     pub(crate) fn authority(&self) -> &str {
         self.node.split_once("://").map_or(&self.node, |(_, authority)| authority)
+    }
+
+    /// The host to which Bazel limits the credential helper. It can't for an IPv6 address, so the
+    /// helper checks the address too.
+    pub(crate) fn helper_host(&self) -> Option<&str> {
+        let host = self.authority().rsplit_once(':').map(|(host, _)| host);
+        host.filter(|host| !host.contains([':', '_']))
     }
 
     pub(crate) fn connect_settings(&self) -> ConnectSettings {
