@@ -1,6 +1,6 @@
 //! Formats sizes, durations, counts and untrusted text for status pages and command output.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, fmt::Write as _, time::Duration};
 
 /// A size with the unit that fits: `1.5 MiB`.
 pub fn format_size(bytes: u64) -> String {
@@ -129,6 +129,20 @@ pub fn query_value(query: &str, name: &str) -> Option<String> {
     let (_, value) = pairs.find(|(key, _)| *key == name)?;
     let bytes = decode_percent(&value.replace('+', " "));
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Percent-encodes all but the unreserved characters of RFC 3986.
+pub fn url_encode(text: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
+            encoded.push(char::from(byte));
+        } else {
+            // Writing to a string can't fail.
+            let _ = write!(encoded, "%{byte:02X}");
+        }
+    }
+    encoded
 }
 
 /// Replaces `%XX` by the byte with this code, as in URLs.

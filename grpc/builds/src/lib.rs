@@ -8,7 +8,7 @@
 //!
 //! `store` keeps both under one index and one retention policy, and `replication` copies both to
 //! the build's replicas. [`Builds`] answers queries from all nodes, and names those that are
-//! missing. `explain`, `findings`, `recall` and `unused_inputs` are analyses on top of it.
+//! missing. `report`, `explain`, `findings`, `recall` and `unused_inputs` are analyses on top of it.
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 
@@ -26,8 +26,10 @@ pub mod queries;
 pub mod recall;
 mod recorder;
 mod replication;
+pub mod report;
 mod results_client;
 mod store;
+pub mod test_cases;
 pub mod unused_inputs;
 mod viewer;
 

@@ -2,6 +2,7 @@
 
 use crate::{
     build::more_text,
+    build_report::{advice_text, largest_parts, outputs_text, time_text},
     node_client::MESSAGE_BYTES_MAX,
     output::{format_millis, paragraphs, table},
 };
@@ -18,7 +19,7 @@ use proto::node::{
 use protocol::connection::GrpcConnection;
 use reports::{
     message_json::message_json,
-    summaries::{details, gaps_text, source},
+    summaries::{details, gaps_text, source, user},
     terminal::plain_text,
 };
 use serde_json::{Value, json};
@@ -45,7 +46,7 @@ pub(super) struct EventArguments {
     /// Show a target's history, or with an ID its attempts and outputs
     #[arg(long, value_name = "LABEL")]
     target: Option<String>,
-    /// Show hit rate, duration and queue time for each day
+    /// Show hit rate, duration and where the time went for each day
     #[arg(long, conflicts_with_all = ["id", "target"])]
     trends: bool,
     /// Print the last 2 MiB of the build's console log
@@ -127,6 +128,7 @@ impl<'a> EventQueries<'a> {
         let request = GetInvocationRequest {
             name: self.name(id),
             target_count: u32::MAX,
+            with_report: true,
             ..Default::default()
         };
         match self.client.get_invocation(request).await {
@@ -247,15 +249,11 @@ impl<'a> EventQueries<'a> {
                     format_millis(day.median_duration_ms),
                     format_millis(day.p90_duration_ms)
                 ),
-                format!(
-                    "{} / {}",
-                    format_millis(day.median_queue_ms),
-                    format_millis(day.p90_queue_ms)
-                ),
+                largest_parts(&day.time_shares.unwrap_or_default()),
             ]
         });
-        let text =
-            table(["DAY", "BUILDS", "FAILED", "HITS", "TOOK P50 / P90", "QUEUED P50 / P90"], rows);
+        let titles = ["DAY", "BUILDS", "FAILED", "HITS", "TOOK P50 / P90", "WHERE THE TIME WENT"];
+        let text = table(titles, rows);
         let text = if text.is_empty() { "no finished builds yet\n".to_owned() } else { text };
         Ok(Report { json: message_json(&trends), text: with_gaps(text, &trends.gaps) })
     }
@@ -278,7 +276,7 @@ pub(super) fn list_text(builds: &[InvocationSummary]) -> String {
             format_millis(build.duration_ms),
             build.status().as_str_name().to_lowercase(),
             format_percent(build.cache_hits, build.cache_hits + build.cache_misses),
-            details.user.clone(),
+            user(build).to_owned(),
             details.branch.clone(),
             format!("{} {}", details.command, details.patterns),
         ]
@@ -286,7 +284,7 @@ pub(super) fn list_text(builds: &[InvocationSummary]) -> String {
     table(["BUILD", "STARTED", "TOOK", "STATUS", "HITS", "USER", "BRANCH", "COMMAND"], rows)
 }
 
-pub(super) fn invocation_text(invocation: &Invocation) -> String {
+pub(super) fn invocation_text(invocation: &Invocation, node: &str, node_flags: &str) -> String {
     let build = invocation.summary.clone().unwrap_or_default();
     let mut totals = format!(
         "targets {}, of which {} failed; tests passed {}, flaky {}, failed {}\n",
@@ -325,9 +323,12 @@ pub(super) fn invocation_text(invocation: &Invocation) -> String {
         [step.name.clone(), format_millis(step.duration_ms), format_millis(step.queue_ms)]
     });
     paragraphs([
-        list_text(&[build]) + &totals,
+        list_text(std::slice::from_ref(&build)) + &totals,
         table(["FAILURE", "CAUSE"], failures)
             + &more_text(invocation.failure_count, invocation.failures.len() as u64),
+        outputs_text(invocation, node_flags),
+        time_text(&build),
+        advice_text(invocation, node),
         table(["TARGET", "STATUS", "TOOK"], targets) + &more_targets,
         table(["CRITICAL PATH", "TOOK", "QUEUED"], steps),
     ])

@@ -6,6 +6,7 @@
 pub mod arguments;
 mod build;
 mod build_events;
+mod build_report;
 pub mod doctor;
 mod explain;
 pub mod findings;

@@ -110,6 +110,7 @@ fn response_text(response: &RecallResponse, is_dry_run: bool) -> String {
         [
             format!("  {}", printable(&build.id)),
             time_text(build.started_ms),
+            printable(&build.caller),
             printable(&build.client),
         ]
     });

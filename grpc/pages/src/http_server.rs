@@ -12,9 +12,9 @@ use crate::{
     reply::{Reply, Site, TEXT_TYPE, make_reply, redirect, set_header, text_reply},
     routes::{Audience, find_route},
     session::Sessions,
-    templates::url_encode,
 };
 use base::text::query_value;
+use base::text::url_encode;
 use cache::{Access, Cache};
 use config::{
     StatusPageAccess,

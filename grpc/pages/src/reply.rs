@@ -2,9 +2,10 @@
 
 use crate::{
     page::{FileContent, Page, PageError, PageResult},
-    templates::{self, Template, template, url_encode},
+    templates::{self, Template, template},
 };
 use base::text::escape_controls;
+use base::text::url_encode;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use http::{

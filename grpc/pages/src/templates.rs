@@ -15,7 +15,10 @@
 
 use base::{
     clock::unix_ms,
-    text::{format_count, format_duration, format_percent, format_size, is_control, shell_word},
+    text::{
+        format_count, format_duration, format_percent, format_size, is_control, shell_word,
+        url_encode,
+    },
 };
 use minijinja::{
     AutoEscape, Environment, Error, Output, State, UndefinedBehavior, Value, syntax::SyntaxConfig,
@@ -23,7 +26,6 @@ use minijinja::{
 };
 use reports::terminal;
 use std::{
-    fmt::Write,
     sync::LazyLock,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -156,20 +158,6 @@ fn write_escaped(out: &mut Output, _: &mut State, value: &Value) -> Result<(), E
         }
     }
     Ok(out.write_str(&escaped)?)
-}
-
-/// Percent-encodes all but the unreserved characters of RFC 3986.
-pub(crate) fn url_encode(text: &str) -> String {
-    let mut encoded = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            // Writing to a string can't fail.
-            let _ = write!(encoded, "%{byte:02X}");
-        }
-    }
-    encoded
 }
 
 #[cfg(test)]

@@ -10,3 +10,4 @@ pub mod message_json;
 pub mod secrets;
 pub mod summaries;
 pub mod terminal;
+pub mod time_shares;

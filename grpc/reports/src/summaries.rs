@@ -3,6 +3,7 @@
 use base::{clock::unix_ms, digest::Digest, text::printable};
 use proto::node::{
     BuildAction, BuildSummary, InvocationDetails, InvocationSource, InvocationSummary, PoolUsage,
+    invocation_summary::Status,
 };
 use protocol::reapi::parse_digest_function;
 use std::{
@@ -40,6 +41,28 @@ pub fn source(summary: &InvocationSummary) -> &InvocationSource {
 pub fn details(summary: &InvocationSummary) -> &InvocationDetails {
     static NONE: LazyLock<InvocationDetails> = LazyLock::new(InvocationDetails::default);
     summary.details.as_ref().unwrap_or(&NONE)
+}
+
+/// The hits and misses of a build. Bazel reports its counts at the end, so until then they are the
+/// node's. Those also have the actions that a failure has ended.
+pub fn lookups(summary: &InvocationSummary, calls: Option<&BuildSummary>) -> (u64, u64) {
+    let at_node = calls.and_then(|calls| calls.counts.clone()).unwrap_or_default();
+    let has_failed_tests_only = details(summary).exit_name == "TESTS_FAILED";
+    match (summary.cache_hits, summary.cache_misses) {
+        _ if details(summary).runners.is_empty() && calls.is_some() => {
+            (at_node.hits, at_node.misses)
+        }
+        (0, 0) => (at_node.hits, at_node.misses),
+        (hits, misses) if summary.status() == Status::Succeeded || has_failed_tests_only => {
+            (hits, misses)
+        }
+        (hits, misses) => (hits, misses.max(at_node.misses)),
+    }
+}
+
+/// The name under which the caller was invited, or else the client's user.
+pub fn user(summary: &InvocationSummary) -> &str {
+    source(summary).caller.split_once(':').map_or(&details(summary).user, |(_, name)| name)
 }
 
 pub fn cpu_ms(pools: &[PoolUsage]) -> u64 {

@@ -5,7 +5,7 @@ use proto::{
     any::any,
     bep::{self, build_event::Payload, build_event_id as ids},
     bes::build_event::Event,
-    node::ReadKeptFileRequest,
+    node::{GetInvocationRequest, ReadKeptFileRequest},
     reapi::ActionResult,
 };
 use ringforge_tests::{
@@ -322,7 +322,7 @@ async fn without_events_a_log_loses_the_values_that_its_command_names() {
 }
 
 #[tokio::test]
-async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
+async fn the_pages_and_commands_of_a_build_lose_the_values_that_only_a_rule_sets() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
     let (node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let (client, log) = (node.client().await, "got hunter2 here\n");
@@ -346,6 +346,20 @@ async fn the_pages_of_a_build_lose_the_values_that_only_a_rule_sets() {
             status == 200 && body.contains("redacted") && !body.contains("r2 here"),
             "{path}: {body}"
         );
+    }
+    let request =
+        GetInvocationRequest { name: name("rule"), with_report: true, ..Default::default() };
+    let report = builds.queries().get_invocation(request).await.unwrap().into_inner();
+    let request = ReadKeptFileRequest { name: name("rule"), hash: digest(log.as_bytes()).hash };
+    let kept = builds.queries().read_kept_file(request).await.unwrap().into_inner();
+    let plain = builds.get("rule").await.unwrap();
+    for text in [
+        format!("{report:?}"),
+        format!("{plain:?}"),
+        format!("{kept:?}"),
+        builds.console("rule").await,
+    ] {
+        assert!(text.contains("redacted") && !text.contains("hunter2"), "{text}");
     }
     let (_, body) = page(&pages, "/build/rule/console?search=here&offset=6").await;
     assert!(body.contains("No line matches"), "{body}");

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 
 /// Longer texts are cut, in characters. Labels of targets are the longest.
 const TEXT_CHARS_MAX: usize = 300;
+const REPOSITORY_MNEMONIC: &str = "Repository";
 
 /// Each text is short and has no control characters.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -44,6 +45,10 @@ impl<'a> BuildMetadata<'a> {
         }
         self.has_action = !action.is_empty();
         self.is_for_capabilities = action == b"capabilities";
+        if self.target.is_empty() && self.mnemonic.is_empty() && is_repository(action) {
+            self.target = format!("@@{}", clean_text(&String::from_utf8_lossy(action))).into();
+            self.mnemonic = REPOSITORY_MNEMONIC.into();
+        }
         if self.invocation.is_empty() {
             // Please names its build and its target only in these fields.
             let text = |bytes| clean_text(str::from_utf8(bytes).unwrap_or_default());
@@ -67,6 +72,12 @@ impl<'a> BuildMetadata<'a> {
         }
         Ok(format!("{name} {version}").trim().to_owned())
     }
+}
+
+/// For its cache of repository contents, Bazel sends a repository's canonical name as the action.
+fn is_repository(action: &[u8]) -> bool {
+    let is_name = |byte: &u8| byte.is_ascii_alphanumeric() || b"+-._".contains(byte);
+    action == b"platforms" || action.contains(&b'+') && action.iter().all(is_name)
 }
 
 /// Cuts a text and drops its control characters. Nearly all texts stay as they are.
@@ -112,6 +123,8 @@ mod tests {
         let encoded = message.encode_to_vec();
         let please = BuildMetadata::decode(&encoded).unwrap();
         assert_eq!([please.invocation, please.target], ["several", "//a:b"]);
+        (message.action_mnemonic, message.action_id) = (String::new(), "rules_cc+".to_owned());
+        assert_eq!(BuildMetadata::decode(&message.encode_to_vec()).unwrap().target, "@@rules_cc+");
         message.correlated_invocations_id.clear();
         assert_eq!(BuildMetadata::decode(&message.encode_to_vec()), None);
         for malformed in [&b""[..], b"\xff", b"\x1a\x02a", b"\x1a\x01\xff"] {

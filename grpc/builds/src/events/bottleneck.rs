@@ -1,4 +1,4 @@
-//! Names what limited a build, if Bazel's profile proves it. A limit has to apply for most of the
+//! Names what limited a build, for the JSON field `limit`. A limit has to apply for most of the
 //! time in which actions were in progress, and for half of the whole build.
 
 use proto::node::{BuildLimit, OptionList, Timeline, build_limit::Kind};
@@ -57,13 +57,17 @@ pub(super) fn find_limit(timeline: &Timeline, times: &ActionTimes) -> Option<Bui
 /// Whether Bazel's options agree with a limit. Exclusive and streamed tests run one at a time,
 /// however many jobs there are.
 pub(super) fn agrees_with_options(limit: &BuildLimit, list: &OptionList) -> bool {
-    let jobs = list.options.iter().rev().find_map(|option| option.strip_prefix("--jobs="));
-    let is_reached = match jobs.and_then(|jobs| jobs.parse::<u64>().ok()) {
-        Some(jobs) => limit.concurrent_actions == jobs,
+    let is_reached = match jobs(list) {
+        Some(jobs) => limit.concurrent_actions == jobs as u64,
         // The number depends on the client's CPUs.
         None => limit.concurrent_actions > 1,
     };
     limit.kind() != Kind::Jobs || (is_reached && !list.is_cut)
+}
+
+/// `--jobs`, if it is a number.
+pub(super) fn jobs(list: &OptionList) -> Option<usize> {
+    list.options.iter().rev().find_map(|option| option.strip_prefix("--jobs="))?.parse().ok()
 }
 
 /// For how long exactly one of the intervals was open, exactly two, and so on.
@@ -85,7 +89,7 @@ fn millis_by_concurrency(intervals: &[Range<u64>]) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::events::timeline::parse;
+    use crate::events::timeline::{ProfileContext, parse};
 
     const QUEUE: &str = "Remote execution queuing time";
     const LOCAL: &str = "action resource lock";
@@ -112,7 +116,9 @@ mod tests {
                 add("critical path component", start, turn + 1);
             }
         }
-        parse(lines.join("\n").as_bytes()).limit.map(|limit| limit.kind())
+        parse(lines.join("\n").as_bytes(), &ProfileContext::default())
+            .limit
+            .map(|limit| limit.kind())
     }
 
     #[test]

@@ -25,6 +25,9 @@ pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {
                 merge_details(summary.details.get_or_insert_default(), new)
             }
             Some(Content::Target(target)) => count_target(summary, target),
+            Some(Content::Failure(failure)) if !failure.mnemonic.is_empty() => {
+                summary.failed_actions += 1;
+            }
             Some(Content::Console(_)) => summary.console_bytes += u64::from(event.data_bytes),
             Some(Content::Dropped(count)) => summary.dropped_events += count,
             _ => {}
@@ -46,9 +49,10 @@ pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {
     let runners = details.runners.iter().filter(|runner| !OTHER_RUNNERS.contains(&&*runner.name));
     let count = |is_hit| {
         let runners = runners.clone().filter(|one| (one.name == "remote cache hit") == is_hit);
-        runners.map(|runner| runner.count).sum()
+        runners.map(|runner| runner.count).sum::<u64>()
     };
-    (summary.cache_hits, summary.cache_misses) = (count(true), count(false));
+    (summary.cache_hits, summary.cache_misses) =
+        (count(true), count(false) + summary.failed_actions);
     let exit_code = (!details.exit_name.is_empty()).then_some(details.exit_code);
     summary.set_status(match (exit_code, batch.state()) {
         (Some(0), _) => Status::Succeeded,
@@ -135,7 +139,8 @@ const fn status_mark(status: Status) -> &'static str {
 pub(crate) fn search_text(summary: &InvocationSummary) -> String {
     let InvocationDetails { user, host, command, patterns, branch, commit, repository, .. } =
         details(summary);
-    let has_tests = summary.passed_tests + summary.flaky_tests + summary.failed_tests > 0;
+    let has_tests = summary.passed_tests + summary.flaky_tests + summary.failed_tests > 0
+        || details(summary).test_count > 0;
     let text = format!(
         "{} {host} {patterns} {USER}{user}{USER}{COMMAND}{command}{COMMAND}{BRANCH}{branch}{BRANCH}\
          {COMMIT}{commit}{REPOSITORY}{repository}{REPOSITORY}{}{}{} {}",
@@ -198,8 +203,9 @@ impl<'a> Matcher<'a> {
 }
 
 /// Of two replicas of an invocation, the one with the greater value is read.
-pub(crate) fn completeness(summary: &InvocationSummary) -> (u64, u64, i64) {
-    (ranges::count(&summary.received), summary.queue_ms, summary.updated_ms)
+pub(crate) fn completeness(summary: &InvocationSummary) -> (u64, u64, bool, i64) {
+    let is_divided = summary.time_shares.is_some();
+    (ranges::count(&summary.received), summary.queue_ms, is_divided, summary.updated_ms)
 }
 
 /// Keeps the most complete replica of each invocation, and sorts the newest first.

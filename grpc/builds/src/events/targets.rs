@@ -117,7 +117,13 @@ impl Targets {
         // The sort is stable, so equal attempts stay in the order of the log.
         self.attempts.sort_by_key(|attempt| (attempt.target, Reverse(attempt.status)));
         let (mut first, mut count) = (BinaryHeap::new(), 0);
-        let listed = (0..).zip(&self.targets).filter(|(_, target)| target.is_test || !only_tests);
+        // A test that fails to build has no event as a test.
+        let is_unbuilt_test = |target: &Target| {
+            target.status == TargetStatus::FailedToBuild
+                && target.kind.is_some_and(|kind| self.kinds.get(kind).ends_with("_test"))
+        };
+        let is_listed = |target: &Target| !only_tests || target.is_test || is_unbuilt_test(target);
+        let listed = (0..).zip(&self.targets).filter(|(_, target)| is_listed(target));
         for (number, target) in listed {
             let rank = Reverse((target.status.max(TargetStatus::Passed), target.is_test));
             let order = (rank, self.labels.get(number), number);

@@ -1,7 +1,10 @@
 //! Summarizes Bazel's profile: a JSON trace, usually gzipped, with one event on each line. Reading
 //! by line needs little memory, and also reads a profile that is cut off.
 
-use super::bottleneck::{ActionTimes, find_limit};
+use super::{
+    bottleneck::{ActionTimes, find_limit},
+    time_shares::Spans,
+};
 use proto::node::{Timeline, TimelineSpan};
 use serde::Deserialize;
 use std::{
@@ -9,6 +12,7 @@ use std::{
     cmp::Reverse,
     collections::BinaryHeap,
     io::{BufRead, BufReader, Read},
+    ops::RangeInclusive,
 };
 
 /// Decompressed bytes that are read, and the longest line.
@@ -21,18 +25,38 @@ const WAITS_MAX: usize = 1_000_000;
 /// A build with more actions gets no limit named.
 const ACTIONS_MAX: usize = 1_000_000;
 const NAME_BYTES_MAX: usize = 300;
+/// The versions of Bazel whose spans are known well enough to divide the time.
+const KNOWN_VERSIONS: RangeInclusive<u32> = 7..=9;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct TraceEvent<'a> {
+pub(super) struct TraceEvent<'a> {
     #[serde(borrow)]
-    cat: Cow<'a, str>,
+    pub(super) cat: Cow<'a, str>,
     #[serde(borrow)]
-    name: Cow<'a, str>,
+    pub(super) name: Cow<'a, str>,
     /// In microseconds.
-    ts: f64,
-    dur: f64,
-    tid: u64,
+    pub(super) ts: f64,
+    pub(super) dur: f64,
+    pub(super) tid: u64,
+    #[serde(borrow)]
+    pub(super) args: TraceArguments<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct TraceArguments<'a> {
+    #[serde(borrow)]
+    pub(super) mnemonic: Cow<'a, str>,
+}
+
+/// What the events say about the build of a profile.
+#[derive(Default)]
+pub(crate) struct ProfileContext<'a> {
+    pub duration_ms: u64,
+    pub version: &'a str,
+    /// `--jobs`, if it is a number.
+    pub jobs: Option<usize>,
 }
 
 /// Orders by thread and time. Times are in microseconds.
@@ -48,27 +72,35 @@ struct Profile {
     timeline: Timeline,
     longest: BinaryHeap<Reverse<(u64, Interval, String)>>,
     waits: Vec<Interval>,
-    /// Microseconds in the queue, in cache checks, uploads and downloads.
-    totals: [u64; 4],
+    /// Microseconds in the queue, in cache checks, uploads, downloads and the throttle of uploads.
+    totals: [u64; 5],
     times: ActionTimes,
 }
 
-pub(crate) fn parse(bytes: &[u8]) -> Timeline {
+pub(crate) fn parse(bytes: &[u8], context: &ProfileContext<'_>) -> Timeline {
     let decoded: Box<dyn Read> = match bytes {
         [0x1f, 0x8b, ..] => Box::new(flate2::read::GzDecoder::new(bytes)),
         _ => Box::new(bytes),
     };
     let mut reader = BufReader::new(decoded.take(PROFILE_BYTES_MAX));
     let (mut profile, mut line) = (Profile::default(), Vec::new());
+    let (mut spans, mut is_whole) = (Spans::default(), false);
     while (&mut reader).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).is_ok_and(|read| read > 0)
     {
         let event = line.trim_ascii();
         if let Ok(event) = serde_json::from_slice(event.strip_suffix(b",").unwrap_or(event)) {
             profile.add(&event);
+            spans.add(&event);
         }
+        is_whole |= event.starts_with(b"]");
         line.clear();
     }
-    profile.finish()
+    let major = context.version.split('.').next().and_then(|major| major.parse().ok());
+    let is_known = is_whole && major.is_some_and(|major| KNOWN_VERSIONS.contains(&major));
+    let divided = is_known.then(|| spans.divide(context.duration_ms, context.jobs)).flatten();
+    let (shares, evidence) = divided.unzip();
+    let shares = shares.or_else(|| Some(reports::time_shares::unknown(context.duration_ms)));
+    Timeline { shares, evidence, ..profile.finish() }
 }
 
 impl Profile {
@@ -105,6 +137,8 @@ impl Profile {
                 self.waits.extend((self.waits.len() < WAITS_MAX).then_some(interval));
             }
             "remote action cache check" => add_to(1),
+            // The wait for Bazel's throttle is a span within the upload's.
+            "Remote execution upload time" if event.name == "acquiring semaphore" => add_to(4),
             "Remote execution upload time" => add_to(2),
             "remote output download" => add_to(3),
             "Remote execution process wall time" => {
@@ -119,8 +153,9 @@ impl Profile {
 
     fn finish(mut self) -> Timeline {
         let mut timeline = self.timeline;
-        [timeline.queue_ms, timeline.cache_check_ms, timeline.upload_ms, timeline.download_ms] =
-            self.totals.map(|micros| micros / 1000);
+        let [queue, checks, uploads, downloads, throttle] = self.totals.map(|micros| micros / 1000);
+        (timeline.queue_ms, timeline.cache_check_ms) = (queue, checks);
+        (timeline.upload_ms, timeline.download_ms) = (uploads.saturating_sub(throttle), downloads);
         self.waits.sort_unstable();
         for Reverse((_, action, name)) in self.longest {
             let from =
@@ -173,7 +208,10 @@ mod tests {
             {"cat":"action processing","name":"Link","ts":2000,"dur":8000,"tid":1},
             {"cat":"action processing","name":"Compile","ts":1000,"dur":5000,"tid":2},
             {"cat":"critical path component","name":"action 'Link'","ts":2000,"dur":8000},
+            {"cat":"Remote execution upload time","name":"upload missing inputs","ts":0,"dur":3000},
+            {"cat":"Remote execution upload time","name":"acquiring semaphore","ts":0,"dur":2000},
             {"cat":"action proc"#,
+            &ProfileContext::default(),
         );
         let times = |spans: &[TimelineSpan]| -> Vec<_> {
             spans.iter().map(|one| (one.start_ms, one.duration_ms, one.queue_ms)).collect()
@@ -181,6 +219,6 @@ mod tests {
         assert_eq!(times(&timeline.actions), [(1, 5, 0), (2, 8, 4)]);
         assert_eq!(times(&timeline.critical_path), [(2, 8, 4)]);
         assert_eq!(times(&timeline.phases), [(0, 1, 0), (1, 9, 0)]);
-        assert_eq!((timeline.queue_ms, timeline.duration_ms), (4, 10));
+        assert_eq!((timeline.queue_ms, timeline.upload_ms, timeline.duration_ms), (4, 1, 10));
     }
 }

@@ -1,12 +1,12 @@
 //! Queries about one invocation. Each makes one pass over the log, and then reads only the data
 //! that it returns. All functions block.
 
-use super::bottleneck::agrees_with_options;
+use super::bottleneck::{agrees_with_options, jobs};
 use crate::{
     events::{
         log::{DataSpan, EventLog},
         targets::Targets,
-        timeline,
+        timeline::{self, ProfileContext},
     },
     io_status,
 };
@@ -102,11 +102,17 @@ impl Contents {
         Some(format!("bazel {command} {}", words.collect::<Vec<_>>().join(" ")))
     }
 
-    pub(crate) fn read_timeline(&self, log: &EventLog) -> io::Result<Option<Timeline>> {
+    pub(crate) fn read_timeline(
+        &self,
+        log: &EventLog,
+        summary: &InvocationSummary,
+    ) -> io::Result<Option<Timeline>> {
         let digest = self.profile.as_ref().and_then(|profile| profile.digest.as_ref());
         let profile = digest.map_or(Ok(None), |digest| find_kept_file(log, &digest.hash))?;
         let Some(profile) = profile else { return Ok(None) };
-        let mut timeline = timeline::parse(&profile);
+        let (duration_ms, version) = (summary.duration_ms, &*details(summary).tool_version);
+        let context = ProfileContext { duration_ms, version, jobs: jobs(&self.options) };
+        let mut timeline = timeline::parse(&profile, &context);
         timeline.limit = timeline.limit.filter(|limit| agrees_with_options(limit, &self.options));
         Ok(Some(timeline))
     }
@@ -123,10 +129,11 @@ pub(crate) fn invocation(
             && label.contains(&request.target_search)
     };
     let contents = Contents::read(&log, is_wanted).map_err(io_status)?;
-    if timeline.is_none() {
-        // The invocation is not indexed yet.
-        timeline = contents.read_timeline(&log).map_err(io_status)?;
+    // The invocation is not indexed yet, or an earlier version has indexed it.
+    if timeline.as_ref().is_none_or(|timeline| timeline.shares.is_none()) {
+        timeline = contents.read_timeline(&log, &summary).map_err(io_status)?.or(timeline);
         summary.queue_ms = timeline.as_ref().map_or(0, |timeline| timeline.queue_ms);
+        summary.time_shares = timeline.as_ref().and_then(|timeline| timeline.shares);
     }
     let command_line = contents.command_line(&details(&summary).command).unwrap_or_default();
     let Contents { targets, options, failures, failure_count, profile, coverage, .. } = contents;
@@ -142,13 +149,13 @@ pub(crate) fn invocation(
         command_line,
         coverage,
         execution_log: contents.execution_log,
-        gaps: Vec::new(),
         failures,
         failure_count,
         targets,
         target_count,
         timeline,
         profile,
+        ..Invocation::default()
     })
 }
 
@@ -180,7 +187,7 @@ pub(crate) fn console(
         }
         start = end;
     }
-    Ok(ConsoleChunk { data: data.into(), offset, total_bytes })
+    Ok(ConsoleChunk { end: offset + data.len() as u64, data: data.into(), offset, total_bytes })
 }
 
 pub(crate) fn kept_file(log: &EventLog, hash: &str) -> Result<KeptFile, Status> {

@@ -11,6 +11,12 @@ pub(super) fn typed_arguments(all: &[String]) -> Option<&[String]> {
     Some(&all[last_added + 1..])
 }
 
+/// Bazel's client adds it to the command for which it has started a server.
+pub(super) fn restart_reason(all: &[String]) -> Option<&str> {
+    let added = all.iter().take_while(|word| !word.starts_with("--client_cwd="));
+    added.filter_map(|word| word.strip_prefix("--restart_reason=")).find(|it| *it != "no_restart")
+}
+
 /// Turns `--NAME VALUE` into `--NAME=VALUE`, the form in which secrets are recognized.
 pub(super) fn join_values(words: Vec<String>, parsed: &[String]) -> Vec<String> {
     let mut joined: Vec<String> = Vec::new();

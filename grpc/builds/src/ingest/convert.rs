@@ -2,7 +2,9 @@
 
 use crate::ingest::{
     ci::details_from_environment,
-    command_line::{is_starlark_flag, join_values, starlark_flags, typed_arguments},
+    command_line::{
+        is_starlark_flag, join_values, restart_reason, starlark_flags, typed_arguments,
+    },
     fields::{
         DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, shorten, time_ms,
     },
@@ -204,6 +206,10 @@ impl Converted<'_> {
                     |words: &[String]| words.iter().take(2 * OPTIONS_MAX + 1).cloned().collect();
                 self.facts.arguments = typed_arguments(&line.args).map(keep);
                 self.add_ci_details(&details_from_environment(&line.args));
+                if let Some(reason) = restart_reason(&line.args) {
+                    let restart_reason = detail(reason);
+                    self.add_details(InvocationDetails { restart_reason, ..Default::default() });
+                }
             }
             Payload::OptionsParsed(parsed) => self.add_options(&parsed),
             Payload::StructuredCommandLine(line) if line.command_line_label == "canonical" => {
@@ -325,6 +331,10 @@ impl Converted<'_> {
         }
         if let Some(test_count) = test_count(text) {
             self.add_details(InvocationDetails { test_count, ..Default::default() });
+        }
+        if let Some(cause) = discard_cause(text) {
+            let discarded_analysis = detail(&self.facts.secrets.redact(cause));
+            self.add_details(InvocationDetails { discarded_analysis, ..Default::default() });
         }
         let StreamFacts { secrets, consoles, .. } = &mut *self.facts;
         let text = secrets.redact_next(&mut consoles[stream], text);
@@ -488,6 +498,12 @@ fn test_count(console: &str) -> Option<u64> {
     let words: Vec<&str> = console.rsplit_once("Executed ")?.1.split(' ').take(5).collect();
     let [_, "out", "of", total, "test:" | "tests:"] = words[..] else { return None };
     total.parse::<u32>().ok().map(u64::from)
+}
+
+/// As in "Build option --define has changed, discarding analysis cache".
+fn discard_cause(console: &str) -> Option<&str> {
+    let line = console.split_once(", discarding analysis cache")?.0.rsplit('\n').next()?;
+    line.get(line.find("Build option").or_else(|| line.find("--discard_analysis_cache"))?..)
 }
 
 fn target(label: &str, status: Status) -> InvocationTarget {

@@ -125,7 +125,7 @@ impl BuildContext {
             return Ok(None);
         };
         let request = ReadKeptFileRequest { name: Some(name), hash: FINGERPRINTS_FILE.to_owned() };
-        let stored = found(builds.kept_file(request).await)?.unwrap_or_default().data;
+        let stored = found(builds.unmasked_kept_file(request).await)?.unwrap_or_default().data;
         let damaged = || Status::data_loss("the fingerprints of this build's secrets are damaged");
         // The first events have the options.
         let lacks_start = summary.received.first().is_some_and(|range| range.first > 1);

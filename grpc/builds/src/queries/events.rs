@@ -68,6 +68,7 @@ impl Builds {
         .await
     }
 
+    /// Its messages are not masked: see [`crate::report`].
     pub async fn invocation(&self, request: GetInvocationRequest) -> Result<Invocation, Status> {
         let query = Query::<GetInvocationRequest, _, _> {
             name: |request| &mut request.name,
@@ -81,7 +82,10 @@ impl Builds {
         Ok(Invocation { gaps, ..invocation })
     }
 
-    pub async fn console(&self, request: ReadConsoleRequest) -> Result<ConsoleChunk, Status> {
+    pub async fn unmasked_console(
+        &self,
+        request: ReadConsoleRequest,
+    ) -> Result<ConsoleChunk, Status> {
         let query = Query::<ReadConsoleRequest, _, _> {
             name: |request| &mut request.name,
             holds_targets: false,
@@ -91,7 +95,10 @@ impl Builds {
         Ok(self.query(request, query).await?.0)
     }
 
-    pub async fn kept_file(&self, request: ReadKeptFileRequest) -> Result<KeptFile, Status> {
+    pub async fn unmasked_kept_file(
+        &self,
+        request: ReadKeptFileRequest,
+    ) -> Result<KeptFile, Status> {
         let query = Query::<ReadKeptFileRequest, _, _> {
             name: |request| &mut request.name,
             holds_targets: false,

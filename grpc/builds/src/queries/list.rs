@@ -5,7 +5,7 @@ use crate::{
     queries::{RecordedBuild, add_gaps},
 };
 use proto::node::{BuildSummary, CallFilter, InvocationFilter, InvocationSummary};
-use reports::summaries::{cpu_ms, source};
+use reports::summaries::{cpu_ms, lookups, source};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::HashSet};
 use tonic::Status;
@@ -129,18 +129,14 @@ impl Row {
 
     fn with_events(summary: InvocationSummary, calls: &[RecordedBuild]) -> Self {
         let status = Some(summary.status().as_str_name());
-        let source = summary.source.unwrap_or_default();
-        let details = summary.details.unwrap_or_default();
+        let source = source(&summary).clone();
         // `--bes_instance_name` may put the events in another instance than the calls.
         let own_calls =
             calls.iter().map(|build| &build.summary).filter(|build| build.id == source.id);
         let own_calls = own_calls.min_by_key(|build| build.instance_name != source.instance_name);
         let row = own_calls.map(Self::without_events).unwrap_or_default();
-        // Bazel reports its counts at the end. Until then, the node's own are shown.
-        let (hits, misses) = match (summary.cache_hits, summary.cache_misses) {
-            (0, 0) => (row.hits, row.misses),
-            counts => counts,
-        };
+        let (hits, misses) = lookups(&summary, own_calls);
+        let details = summary.details.unwrap_or_default();
         Self {
             id: source.id,
             instance: source.instance_name,

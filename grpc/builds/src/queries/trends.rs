@@ -11,7 +11,7 @@ use proto::node::{
     GetTrendsRequest, GetTrendsResponse, InvocationFilter, InvocationSummary, TrendDay,
     invocation_summary::Status,
 };
-use reports::summaries::details;
+use reports::{summaries::details, time_shares};
 use std::{collections::BTreeMap, time::Duration};
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
@@ -57,6 +57,8 @@ impl Day {
         self.totals.failed += u64::from(invocation.status() == Status::Failed);
         self.totals.cache_hits += invocation.cache_hits;
         self.totals.cache_misses += invocation.cache_misses;
+        let shares = invocation.time_shares.unwrap_or(time_shares::unknown(invocation.duration_ms));
+        time_shares::add(self.totals.time_shares.get_or_insert_default(), &shares);
         self.durations_ms.push(invocation.duration_ms);
         self.queue_times_ms.push(invocation.queue_ms);
     }

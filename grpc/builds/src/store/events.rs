@@ -229,7 +229,7 @@ impl BuildStore {
                 let contents = view::Contents::read(&log, |_| true)?;
                 Ok((
                     target_index::encode(contents.targets.results()),
-                    contents.read_timeline(&log)?,
+                    contents.read_timeline(&log, &part.summary)?,
                 ))
             });
         let _writing = self.lock_for_writing(key);
@@ -244,6 +244,7 @@ impl BuildStore {
             replace_file(&self.event_path(key, "timeline"), &timeline.encode_to_vec())?;
             part.index_bytes += timeline.encoded_len() as u64;
             part.summary.queue_ms = timeline.queue_ms;
+            part.summary.time_shares = timeline.shares;
         }
         let EventPart { summary, log_bytes, index_bytes } = part.clone();
         let stored = StoredInvocation { summary: Some(summary), log_bytes, index_bytes };

@@ -6,19 +6,17 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
+use builds::report::{MaskedBuild, line_start};
 use futures_util::{StreamExt, stream};
-use proto::node::ReadConsoleRequest;
+use proto::node::{ConsoleChunk, ReadConsoleRequest};
 use protocol::error_status::stopping_status;
-use reports::{
-    secrets::{PIECE_BYTES_MAX, Secrets},
-    terminal::without_escapes,
-};
+use reports::{secrets::Secrets, terminal::without_escapes};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
 const PAGE_BYTES: u32 = 256 << 10;
 const DOWNLOAD_PIECE_BYTES: u32 = 1 << 20;
-/// How much the end of a log may be shortened, so that it begins with a whole line.
+/// Of a line that a search has found.
 const LINE_BYTES_MAX: usize = 1024;
 /// A search ends after so many pieces or matching lines, and offers to continue.
 const SEARCHED_PIECES_MAX: usize = 64;
@@ -52,7 +50,7 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
     for _ in 0..SEARCHED_PIECES_MAX {
         let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(end), bytes_max };
-        let piece = build.pages.builds(build.request).console(query).await?.data;
+        let piece = build.pages.builds(build.request).unmasked_console(query).await?.data;
         if piece.is_empty() || lines.len() == MATCHES_MAX {
             break;
         }
@@ -96,7 +94,7 @@ fn whole_lines(piece: &[u8]) -> &[u8] {
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let build = OpenBuild::open_summary(pages, request).await?;
     let secrets = build.secrets_of_actions().await.clone();
-    let OpenBuild { name, invocation, .. } = build;
+    let MaskedBuild { name, invocation, .. } = build.masked;
     // A running build's log grows. The download ends where the log ended at its start.
     let size = invocation.summary.unwrap_or_default().console_bytes;
     request.caller.charge_bytes(size)?;
@@ -111,7 +109,7 @@ pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> Page
             if offset >= size {
                 return Ok(None);
             }
-            let data = service.console(query).await?.data;
+            let data = service.unmasked_console(query).await?.data;
             let data = data.slice_ref(whole_lines(&data));
             let next = offset + data.len() as u64;
             Ok((next > offset).then(|| (secrets.mask_file(data), next)))
@@ -126,36 +124,15 @@ impl OpenBuild<'_> {
         offset: Option<u64>,
         bytes_max: u32,
     ) -> Result<Value, PageError> {
-        let read = async |offset, bytes_max| {
-            let query = ReadConsoleRequest { name: Some(self.name.clone()), offset, bytes_max };
-            self.pages.builds(self.request).console(query).await
-        };
-        let chunk = read(offset, bytes_max).await?;
-        let skipped =
-            if offset.is_none() && chunk.offset > 0 { line_start(&chunk.data) } else { 0 };
-        let shown = &chunk.data[skipped..];
-        let start = chunk.offset + skipped as u64;
-        let secrets = self.secrets_of_actions().await;
-        let text = if secrets.is_empty() || shown.is_empty() {
-            String::from_utf8_lossy(shown).into_owned()
-        } else {
-            // A value may cross either end of the part.
-            let before = start.min(PIECE_BYTES_MAX as u64);
-            let wider = read(Some(start - before), bytes_max + 2 * PIECE_BYTES_MAX as u32).await?;
-            secrets.mask_part(&wider.data, before as usize..before as usize + shown.len())
-        };
-        Ok(json!({
-            "text": text,
-            "offset": start,
-            "end": chunk.offset + chunk.data.len() as u64,
-            "total_bytes": chunk.total_bytes,
-        }))
+        let query = ReadConsoleRequest { name: Some(self.name.clone()), offset, bytes_max };
+        let mut chunk = self.pages.builds(self.request).unmasked_console(query).await?;
+        if offset.is_none() && chunk.offset > 0 {
+            chunk.offset += chunk.data.split_to(line_start(&chunk.data)).len() as u64;
+        }
+        let ConsoleChunk { data, offset, total_bytes, end } = self.mask_console(chunk).await?;
+        let text = String::from_utf8_lossy(&data);
+        Ok(json!({"text": text, "offset": offset, "end": end, "total_bytes": total_bytes}))
     }
-}
-
-/// Where the first whole line begins in text that was cut at an arbitrary byte.
-pub(super) fn line_start(text: &[u8]) -> usize {
-    text.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n').map_or(0, |end| end + 1)
 }
 
 #[cfg(test)]

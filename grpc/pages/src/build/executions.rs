@@ -2,7 +2,7 @@
 
 use crate::{
     StatusPages,
-    build::{OpenBuild, build_name, calls},
+    build::{build_name, calls, header_view},
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
@@ -26,7 +26,7 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let Build { events, mut calls } = pages.builds(request).get(query, Some(filter)).await?;
     let rows = calls.as_mut().map(|all| std::mem::take(&mut all.executions)).unwrap_or_default();
     let view = json!({
-        "build": events.map(|events| OpenBuild::new(pages, request, events).summary_view()),
+        "build": events.map(|events| header_view(&events, request)),
         "search": search,
         "offset": offset,
         "page_rows": PAGE_ROWS,

@@ -4,8 +4,9 @@ use crate::{
     StatusPages,
     build::parse_filter,
     page::{Page, PageRequest, PageResult},
-    templates::{template, url_encode},
+    templates::template,
 };
+use base::text::url_encode;
 use reports::message_json::message_json;
 use serde_json::json;
 

@@ -10,7 +10,6 @@ pub(super) mod history;
 pub(super) mod list;
 pub(super) mod summary;
 pub(super) mod targets;
-mod test_cases;
 pub(super) mod test_grid;
 mod timeline;
 pub(super) mod trends;
@@ -21,14 +20,17 @@ use crate::{
     page::{PageError, PageRequest},
 };
 use base::{clock::unix_ms, text::query_value};
+use builds::report::MaskedBuild;
 use proto::node::{
     GetInvocationRequest, Invocation, InvocationFilter, InvocationName, InvocationSummary,
     invocation_summary::Status,
 };
-use reports::{message_json::message_json, secrets::Secrets};
+use reports::message_json::message_json;
 use serde_json::{Value, json};
-use std::{ops::Range, time::SystemTime};
-use tokio::sync::OnceCell;
+use std::{
+    ops::{Deref, Range},
+    time::SystemTime,
+};
 
 const DAY_MS: i64 = 24 * 60 * 60 * 1000;
 const DAYS_DEFAULT: i64 = 30;
@@ -40,13 +42,15 @@ const LIVE_MS: i64 = 30_000;
 struct OpenBuild<'a> {
     pages: &'a StatusPages,
     request: &'a PageRequest,
-    /// The whole ID and the instance, so that further calls find the same invocation.
-    name: InvocationName,
-    invocation: Invocation,
-    /// Read with the first file that comes from the CAS.
-    secrets: OnceCell<Secrets>,
-    /// Read with the first log. Stored logs still have these values.
-    secrets_of_actions: OnceCell<Secrets>,
+    masked: MaskedBuild,
+}
+
+impl Deref for OpenBuild<'_> {
+    type Target = MaskedBuild;
+
+    fn deref(&self) -> &MaskedBuild {
+        &self.masked
+    }
 }
 
 impl<'a> OpenBuild<'a> {
@@ -57,21 +61,8 @@ impl<'a> OpenBuild<'a> {
         query: GetInvocationRequest,
     ) -> Result<Self, PageError> {
         let query = GetInvocationRequest { name: build_name(request), ..query };
-        Ok(Self::new(pages, request, pages.builds(request).invocation(query).await?))
-    }
-
-    fn new(pages: &'a StatusPages, request: &'a PageRequest, invocation: Invocation) -> Self {
-        let source = invocation.summary.as_ref().and_then(|summary| summary.source.clone());
-        let source = source.unwrap_or_default();
-        let name = InvocationName { id: source.id, instance_name: Some(source.instance_name) };
-        Self {
-            pages,
-            request,
-            name,
-            invocation,
-            secrets: OnceCell::new(),
-            secrets_of_actions: OnceCell::new(),
-        }
+        let masked = pages.builds(request).open(query, request.parameter("label")).await?;
+        Ok(Self { pages, request, masked })
     }
 
     /// Opens it for a page that lists no targets.
@@ -83,29 +74,18 @@ impl<'a> OpenBuild<'a> {
         Self::open(pages, request, query).await
     }
 
-    /// Those of the failed actions, and with `?label=LABEL` those of that target.
-    async fn secrets_of_actions(&self) -> &Secrets {
-        let read = async || {
-            let target = self.request.parameter("label");
-            let has_no_failure = self.invocation.summary.as_ref().is_some_and(|summary| {
-                summary.status() == Status::Succeeded && summary.flaky_tests == 0
-            });
-            if target.is_empty() && has_no_failure {
-                return Secrets::default();
-            }
-            let builds = &self.pages.context.builds;
-            builds.secrets_of_actions(self.name.instance_name(), &self.name.id, &target).await
-        };
-        self.secrets_of_actions.get_or_init(read).await
-    }
-
     fn summary_view(&self) -> Value {
-        let mut view = self.invocation.summary.as_ref().map(summary_view).unwrap_or_default();
-        view["gaps"] = json!(self.invocation.gaps);
-        view["selected_target"] = self.request.parameter("label").into();
-        view["has_coverage"] = self.invocation.coverage.is_some().into();
-        view
+        header_view(&self.invocation, self.request)
     }
+}
+
+/// What the top of each page of a build shows.
+fn header_view(invocation: &Invocation, request: &PageRequest) -> Value {
+    let mut view = invocation.summary.as_ref().map(summary_view).unwrap_or_default();
+    view["gaps"] = json!(invocation.gaps);
+    view["selected_target"] = request.parameter("label").into();
+    view["has_coverage"] = invocation.coverage.is_some().into();
+    view
 }
 
 fn build_name(request: &PageRequest) -> Option<InvocationName> {

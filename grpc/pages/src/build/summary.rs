@@ -1,40 +1,42 @@
-//! The page of one build: failures first, then console, targets, timeline and cache statistics.
+//! The page of one build: failures first, then its time and advice, console, targets, timeline and cache statistics.
 
 use crate::{
     StatusPages,
     build::{
         OpenBuild, build_name, calls,
+        files::failure_view,
         timeline::{limit_view, timeline_view},
     },
     page::{Page, PageRequest, PageResult},
     templates::template,
 };
-use builds::queries::Build;
+use builds::report::{OUTPUT_BYTES_MAX, OUTPUTS_MAX, Report};
 use proto::node::{GetInvocationRequest, invocation_target::Status};
-use reports::message_json::message_json;
+use reports::{message_json::message_json, time_shares::parts};
 use serde_json::{Value, json};
 
 const TARGETS_LISTED_MAX: u32 = 50;
-/// Failed actions, and failed tests, whose output the page shows. It links to the others.
-const OUTPUTS_MAX: usize = 5;
-/// Bytes of each such output, and of the console log.
-const OUTPUT_BYTES_MAX: usize = 16 << 10;
 const CONSOLE_BYTES_MAX: u32 = 64 << 10;
 
 pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let name = build_name(request);
     let query =
         GetInvocationRequest { name, target_count: TARGETS_LISTED_MAX, ..Default::default() };
-    let Build { events, calls } = pages.builds(request).get(query, None).await?;
+    let Report { events, calls } = pages.builds(request).report(query).await?;
     let calls = calls.map(|report| calls::report_view(pages, report));
-    let Some(events) = events else {
+    let Some(masked) = events else {
         return Page::view(template!("build_calls.html"), json!({"calls": calls}));
     };
-    let build = OpenBuild::new(pages, request, events);
+    let build = OpenBuild { pages, request, masked };
     let invocation = &build.invocation;
+    let shares = invocation.summary.as_ref().and_then(|summary| summary.time_shares);
     let view = json!({
         "build": build.summary_view(),
-        "failures": failures_view(&build).await,
+        "failures": invocation.failures.iter().map(failure_view).collect::<Value>(),
+        "errors": invocation.errors,
+        "time_parts": shares.as_ref().map(parts),
+        "advice": invocation.advice.iter().map(message_json).collect::<Value>(),
+        "advice_gap": invocation.advice_gap,
         "failure_count": invocation.failure_count,
         "failed_tests": failed_tests_view(&build).await,
         "console": build.console_view(None, CONSOLE_BYTES_MAX).await?,
@@ -49,20 +51,6 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
         "calls": calls,
     });
     Page::view(template!("build.html"), view)
-}
-
-async fn failures_view(build: &OpenBuild<'_>) -> Vec<Value> {
-    let mut views = Vec::new();
-    let mut outputs_left = OUTPUTS_MAX;
-    for failure in &build.invocation.failures {
-        if outputs_left > 0 && (failure.stderr.is_some() || failure.stdout.is_some()) {
-            outputs_left -= 1;
-            views.push(build.failure_view(failure, OUTPUT_BYTES_MAX).await);
-        } else {
-            views.push(build.failure_message_view(failure).await);
-        }
-    }
-    views
 }
 
 /// The first tests that did not pass, each with a failed attempt.

@@ -2,7 +2,7 @@
 
 use crate::{
     StatusPages,
-    build::OpenBuild,
+    build::{OpenBuild, files::failure_view},
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
@@ -56,7 +56,11 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     };
     let mut failures = Vec::new();
     if let Some(failure) = build.invocation.failures.iter().find(|one| one.label == target.label) {
-        failures.push(build.failure_view(failure, LOG_BYTES_MAX).await);
+        let mut failure = failure.clone();
+        for file in failure.stderr.iter_mut().chain(&mut failure.stdout) {
+            build.add_text(file, LOG_BYTES_MAX).await;
+        }
+        failures.push(failure_view(&failure));
     }
     let query = ListOutputsRequest { name: Some(build.name.clone()), target: target.label.clone() };
     let outputs = pages.builds(request).outputs(query).await?;

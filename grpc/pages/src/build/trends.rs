@@ -1,4 +1,4 @@
-//! Hit rate, duration and queue time of builds by day.
+//! Hit rate, duration and the parts of the wall time of builds, by day.
 
 use crate::{
     StatusPages,
@@ -6,8 +6,8 @@ use crate::{
     page::{Page, PageRequest, PageResult},
     templates::template,
 };
-use proto::node::{GetTrendsRequest, InvocationFilter};
-use reports::message_json::message_json;
+use proto::node::{GetTrendsRequest, InvocationFilter, TrendDay};
+use reports::{message_json::message_json, time_shares::parts};
 use serde_json::{Value, json};
 use std::ops::Range;
 
@@ -17,7 +17,13 @@ pub(crate) async fn page(pages: &StatusPages, request: &PageRequest) -> PageResu
     let filter = InvocationFilter { since_ms, before_ms, ..parse_filter(request)? };
     let mut view = json!({"day_count": day_count, "filter": message_json(&filter)});
     let trends = pages.builds(request).trends(GetTrendsRequest { filter: Some(filter) }).await?;
-    view["days"] = trends.days.iter().map(message_json).collect::<Value>();
+    view["days"] = trends.days.iter().map(day_view).collect::<Value>();
     view["gaps"] = json!(trends.gaps);
     Page::view(template!("trends.html"), view)
+}
+
+fn day_view(day: &TrendDay) -> Value {
+    let mut view = message_json(day);
+    view["time_parts"] = json!(parts(&day.time_shares.unwrap_or_default()));
+    view
 }

@@ -14,6 +14,7 @@
 mod allow_list;
 pub mod console;
 pub mod fingerprints;
+mod free_form;
 pub mod patterns;
 #[cfg(test)]
 mod tests;
@@ -23,6 +24,7 @@ pub use self::{fingerprints::FINGERPRINTS_FILE, patterns::REDACTED};
 use self::{
     allow_list::AllowList,
     fingerprints::{Fingerprint, Fingerprints},
+    free_form::FreeFormValue,
     patterns::{
         PRIVATE_KEY, has_random_word, is_identifier, is_revision_name, is_secret_name, redact_text,
         secret_starts, split_name, url_secrets,
@@ -54,7 +56,8 @@ const FINGERPRINTS_MAX: usize = 50_000;
 const INHERITED_VARIABLES_MAX: usize = 1000;
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// Options whose values become part of commands, besides `--copt` and its like.
-const COMMAND_OPTIONS: [&str; 8] = [
+const COMMAND_OPTIONS: [&str; 9] = [
+    "--run_under",
     "--action_env",
     "--host_action_env",
     "--test_env",
@@ -201,6 +204,10 @@ impl Secrets {
         let is_inherited = variable.is_some_and(|name| self.inherited.contains(name));
         let is_in_commands = is_inherited || is_command_option(option);
         self.learn_urls(option, is_in_commands);
+        if let Some(FreeFormValue { name, start }) = self.hidden_value(option) {
+            let parts = free_form::secret_parts(name, &option[start..]);
+            parts.into_iter().for_each(|part| self.add(part, is_in_commands));
+        }
         let Some((name, value)) = start.map(|start| option.split_at(start)) else { return };
         if self.sets_allowed_variable(name)
             || !is_inherited && variable.is_some_and(|name| is_identifier(name, value))
@@ -220,6 +227,10 @@ impl Secrets {
         } else if is_declared {
             generated_parts(name, value).for_each(|part| self.add(part, is_in_commands));
         }
+    }
+
+    fn hidden_value<'a>(&self, option: &'a str) -> Option<FreeFormValue<'a>> {
+        free_form::find_value(option, str::len).filter(|value| !self.allowed.contains(value.name))
     }
 
     /// `start`: such as `--test_env=NAME=`.
@@ -265,6 +276,10 @@ impl Secrets {
     /// The arguments of a command, or Bazel's options, as they may be shown.
     pub fn redact_arguments(&self, arguments: &[String]) -> Vec<String> {
         let pairs = arguments.iter().zip(secret_starts(arguments));
+        let pairs = pairs.map(|(argument, start)| {
+            let free_form = self.hidden_value(argument).map(|value| value.start);
+            (argument, start.into_iter().chain(free_form).min())
+        });
         let redacted = pairs.map(|(argument, start)| match start {
             _ if self.is_incomplete => WITHHELD.to_owned(),
             Some(start) if self.sets_allowed_variable(&argument[..start]) => {

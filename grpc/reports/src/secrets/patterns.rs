@@ -1,5 +1,6 @@
 //! Recognizes secrets by their names and places: in options, arguments, variables and URLs.
 
+use crate::secrets::free_form;
 use std::ops::Range;
 
 pub const REDACTED: &str = "<redacted>";
@@ -33,11 +34,14 @@ const WORD_BYTES_MAX: usize = 15;
 const RANDOM_WORD_BYTES_MIN: usize = 12;
 
 pub(crate) fn is_secret_name(name: &str) -> bool {
-    name.to_ascii_lowercase().split(|letter: char| !letter.is_ascii_alphabetic()).any(|word| {
-        SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending))
-            || SECRET_WORDS.contains(&word)
-            || SECRET_PARTS.iter().any(|part| word.contains(part))
-    })
+    let name = name.to_ascii_lowercase();
+    // `PWD` alone is a directory.
+    name.contains("_pwd")
+        || name.split(|letter: char| !letter.is_ascii_alphabetic()).any(|word| {
+            SECRET_ENDINGS.iter().any(|ending| word.ends_with(ending))
+                || SECRET_WORDS.contains(&word)
+                || SECRET_PARTS.iter().any(|part| word.contains(part))
+        })
 }
 
 /// Whether a variable is like `BUILDKITE_STEP_KEY=backend` or `AUTH_MODE=internal`: its name may
@@ -156,7 +160,7 @@ pub(crate) fn redact_text(text: &str, lists_options: bool) -> String {
     for line in text.split_inclusive('\n') {
         let content = line.trim_end_matches(['\r', '\n']);
         let mut rest = content;
-        while let Some((option, start)) = first_secret_option(rest) {
+        while let Some((option, start)) = first_secret_option(rest, lists_options) {
             let (before, secret) = rest.split_at(start);
             let has_spaces = lists_options || option.contains("_header") || option.contains("_env");
             let end = if has_spaces { secret.find(" --") } else { secret.find(' ') };
@@ -171,10 +175,15 @@ pub(crate) fn redact_text(text: &str, lists_options: bool) -> String {
 }
 
 /// Its name, and where its secret begins.
-fn first_secret_option(line: &str) -> Option<(&str, usize)> {
+fn first_secret_option(line: &str, lists_options: bool) -> Option<(&str, usize)> {
+    let start = |option: &str| {
+        let value_bytes = |rest: &str| rest.find(" --").unwrap_or(rest.len());
+        let free_form = lists_options.then(|| free_form::find_value(option, value_bytes)).flatten();
+        secret_start(option).into_iter().chain(free_form.map(|value| value.start)).min()
+    };
     line.match_indices("--")
         .filter(|(at, _)| !line[at + 2..].starts_with("--"))
-        .find_map(|(at, _)| Some((split_name(&line[at..]).0, at + secret_start(&line[at..])?)))
+        .find_map(|(at, _)| Some((split_name(&line[at..]).0, at + start(&line[at..])?)))
 }
 
 /// Where the logins of URLs are, and the values of secret query parameters.

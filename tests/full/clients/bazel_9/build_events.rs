@@ -89,7 +89,10 @@ impl Workspace {
         let has_tests = output.contains("\nExecuted ");
         assert_eq!(output.contains(&format!(" out of {tests} test")), has_tests, "{output}");
         let recorded = [&summary["cache_hits"], &summary["cache_misses"]];
-        assert_eq!(recorded, [count("remote cache hit"), count("local")], "{output}\n{summary}");
+        // Bazel's counts leave out the actions that have failed.
+        let failures = events["failures"].as_array().unwrap().iter();
+        let misses = count("local") + failures.filter(|it| it["mnemonic"] != "").count() as u64;
+        assert_eq!(recorded, [count("remote cache hit"), misses], "{output}\n{summary}");
         (events, self.page(&format!("/build/{id}")))
     }
 
@@ -102,6 +105,11 @@ impl Workspace {
             .unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// What `ringforge build ID` prints.
+    fn text(&self, events: &Value) -> String {
+        self.ringforge(&[events["summary"]["source"]["id"].as_str().unwrap()])
     }
 
     fn page(&self, path: &str) -> String {
@@ -148,6 +156,8 @@ impl Workspace {
         assert_eq!([&events["summary"]["failed_targets"], &events["failure_count"]], [1, 1]);
         assert_eq!(events["failures"][0]["label"], "//:broken");
         assert!(page.contains("&lt;expected&gt;") && !page.contains('\u{1b}'), "{page}");
+        let text = self.text(&events);
+        assert!(text.contains("<expected>") && !text.contains('\u{1b}'), "{text}");
     }
 
     fn check_analysis_error(&self) {
@@ -157,7 +167,9 @@ impl Workspace {
             json!({ "//:one": "BUILT", "//:invalid": "FAILED_TO_BUILD" })
         );
         assert_eq!([&events["summary"]["targets"], &events["summary"]["failed_targets"]], [2, 1]);
-        assert!(page.contains("a command is needed"), "{page}");
+        for text in [page, self.text(&events)] {
+            assert!(text.contains("a command is needed"), "{text}");
+        }
     }
 
     fn check_tests(&self) {

@@ -20,7 +20,7 @@ const DEPTH_MAX: usize = 100;
 const REPLACEMENTS_MAX: usize = 10_000;
 
 #[derive(Debug, Default, Serialize)]
-pub(super) struct TestCases {
+pub struct TestCases {
     failed: Vec<TestCase>,
     others: Vec<TestCase>,
     count: usize,
@@ -60,7 +60,7 @@ struct Position {
     outcome: Option<(String, String)>,
 }
 
-pub(super) fn parse_test_cases(xml: &[u8]) -> TestCases {
+pub fn parse_test_cases(xml: &[u8]) -> TestCases {
     let (mut cases, mut position) = (TestCases::default(), Position::default());
     cases.error = cases.read(&valid_text(xml), &mut position).err().map(|error| {
         let mut message = String::new();
@@ -132,8 +132,14 @@ impl Position {
 
 impl TestCases {
     /// For a file that is not read.
-    pub(super) fn unread(cause: &str) -> Self {
+    pub fn unread(cause: &str) -> Self {
         Self { error: Some(cause.to_owned()), ..Self::default() }
+    }
+
+    /// The time of each case, if all have passed and are listed.
+    pub(crate) fn times_ms(&self) -> Option<Vec<u64>> {
+        let times = self.others.iter().map(|case| case.duration_ms.min(u32::MAX.into()));
+        (self.error.is_none() && self.others.len() == self.count).then(|| times.collect())
     }
 
     fn read(

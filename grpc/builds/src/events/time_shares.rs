@@ -1,0 +1,387 @@
+//! Divides the wall time of a build by what it waited for. Each moment counts once:
+//!
+//! 1. While an action of the critical path is in progress, for what that action is doing.
+//! 2. Before that path, for fetching or analysis while those last.
+//! 3. While all jobs are taken and no action queues, for the client's limits.
+//! 4. While other actions are in progress, in equal parts for what each is doing.
+//! 5. Otherwise for the phase that Bazel is in.
+//!
+//! All times here are microseconds since the profile began, so Bazel's launch is negative.
+
+use super::timeline::TraceEvent;
+use foldhash::{HashMap, quality::FixedState};
+use proto::node::{TimeEvidence, TimeShares};
+use std::{hash::BuildHasher, ops::Range};
+
+/// A profile with more spans is not divided.
+const EDGES_MAX: usize = 4_000_000;
+/// Compilers that start a JVM for each action, unless they run as persistent workers.
+const JVM_COMPILERS: [&str; 3] = ["Javac", "KotlinCompile", "Scalac"];
+/// If this part of the time has commands outside any action's thread, actions are not understood.
+const DETACHED_DIVISOR: f64 = 20.0;
+
+/// What a thread does. Of several spans that are open, the first in this order counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Activity {
+    /// Bazel's limit on the actions that upload concurrently.
+    Throttle,
+    Client,
+    Queue,
+    Transfer,
+    Execution,
+    Fetch,
+    /// A large profile joins short spans, and drops their categories.
+    Merged,
+    /// Within an action, and no other span.
+    Other,
+}
+
+const ACTIVITIES: usize = Activity::Other as usize + 1;
+
+#[derive(Clone, Copy)]
+enum SpanKind {
+    Activity(Activity),
+    Action,
+    /// The same action again, by its place in the critical path.
+    Critical(u32),
+}
+
+struct Edge {
+    time: i64,
+    thread: u32,
+    kind: SpanKind,
+    is_start: bool,
+}
+
+struct Action {
+    name_hash: u64,
+    thread: u32,
+    time: Range<i64>,
+}
+
+/// The spans of a profile that matter here.
+#[derive(Default)]
+pub(super) struct Spans {
+    edges: Vec<Edge>,
+    threads: HashMap<u64, u32>,
+    actions: Vec<Action>,
+    critical_path: Vec<(String, Range<i64>)>,
+    /// The latest remote command of each thread. Bazel writes it before its action.
+    commands: HashMap<u32, Range<i64>>,
+    launch: i64,
+    analysis_start: Option<i64>,
+    analysis_end: i64,
+    completion: Option<i64>,
+    end: i64,
+    remote_run: i64,
+    longest_run: i64,
+    compilations: i64,
+    shortest_compilation: Option<i64>,
+}
+
+fn activity_of(event: &TraceEvent<'_>) -> Option<Activity> {
+    Some(match (&*event.cat, &*event.name) {
+        ("Remote execution upload time" | "Remote execution setup", "acquiring semaphore") => {
+            Activity::Throttle
+        }
+        ("action resource lock" | "borrowing a worker", _) => Activity::Client,
+        ("general information", name) if name.starts_with("MerkleTree") => Activity::Client,
+        ("Remote execution queuing time", _) => Activity::Queue,
+        ("Remote execution upload time" | "remote action cache check", _)
+        | ("remote output download", _) => Activity::Transfer,
+        ("remote action execution" | "local action execution" | "local execution in worker", _)
+        | ("Remote execution process wall time" | "waiting for response from worker", _)
+        | ("general information", "subprocess.run") => Activity::Execution,
+        ("Fetching repository" | "Starlark repository function call", _) => Activity::Fetch,
+        ("bazel module processing", name) if name.starts_with("download file") => Activity::Fetch,
+        ("", name) if name.starts_with("merged ") => Activity::Merged,
+        _ => return None,
+    })
+}
+
+impl Spans {
+    pub(super) fn add(&mut self, event: &TraceEvent<'_>) {
+        let start = (event.ts as i64).clamp(-(1 << 42), 1 << 42);
+        let time = start..start + (event.dur as i64).clamp(0, 1 << 42);
+        self.end = self.end.max(time.end);
+        if self.edges.len() + self.critical_path.len() >= EDGES_MAX {
+            return;
+        }
+        match (&*event.cat, &*event.name) {
+            ("build phase marker", "Launch Blaze") => self.launch = start.min(0),
+            ("build phase marker", "Evaluate target patterns") => {
+                self.analysis_start.get_or_insert(start);
+            }
+            ("build phase marker", "Complete build") => self.completion = Some(start),
+            ("package creation" | "Conflict checking", _) => {
+                self.analysis_end = self.analysis_end.max(time.end);
+            }
+            ("critical path component", name) => {
+                let name = name.strip_prefix("action '").and_then(|name| name.strip_suffix('\''));
+                self.critical_path.extend(name.map(|name| (name.to_owned(), time)));
+            }
+            ("action processing", _) => self.add_action(event, time),
+            _ => self.add_activity(event, time),
+        }
+    }
+
+    fn thread(&mut self, event: &TraceEvent<'_>) -> u32 {
+        let next = self.threads.len() as u32;
+        *self.threads.entry(event.tid).or_insert(next)
+    }
+
+    fn add_span(&mut self, thread: u32, kind: SpanKind, time: &Range<i64>) {
+        let ends = [(time.start, true), (time.end, false)];
+        self.edges.extend(ends.map(|(time, is_start)| Edge { time, thread, kind, is_start }));
+    }
+
+    fn add_activity(&mut self, event: &TraceEvent<'_>, time: Range<i64>) {
+        let Some(activity) = activity_of(event) else { return };
+        let thread = self.thread(event);
+        self.add_span(thread, SpanKind::Activity(activity), &time);
+        if event.cat == "Remote execution process wall time" {
+            self.remote_run = self.remote_run.saturating_add(time.end - time.start);
+            self.longest_run = self.longest_run.max(time.end - time.start);
+            self.commands.insert(thread, time);
+        }
+    }
+
+    fn add_action(&mut self, event: &TraceEvent<'_>, time: Range<i64>) {
+        let thread = self.thread(event);
+        self.add_span(thread, SpanKind::Action, &time);
+        let command = self.commands.remove(&thread).filter(|run| time.contains(&run.start));
+        if let Some(run) = command.filter(|_| JVM_COMPILERS.contains(&&*event.args.mnemonic)) {
+            let shortest = self.shortest_compilation.get_or_insert(i64::MAX);
+            *shortest = (run.end - run.start).min(*shortest);
+            self.compilations += 1;
+        }
+        let name_hash = FixedState::default().hash_one(&*event.name);
+        self.actions.push(Action { name_hash, thread, time });
+    }
+
+    /// Marks the actions of the critical path, and returns when the first begins. Actions in
+    /// several configurations have one name, so the time decides.
+    fn mark_critical_path(&mut self) -> i64 {
+        self.actions.sort_unstable_by_key(|action| (action.name_hash, action.time.start));
+        let mut first = None;
+        for step in 0..self.critical_path.len() {
+            let (name, time) = &self.critical_path[step];
+            let (hash, middle) =
+                (FixedState::default().hash_one(&**name), time.start.midpoint(time.end));
+            let later =
+                self.actions.partition_point(|it| (it.name_hash, it.time.start) <= (hash, middle));
+            let earlier = self.actions[..later].iter().rev().take_while(|it| it.name_hash == hash);
+            let Some(action) = earlier.take(100).find(|it| it.time.contains(&middle)) else {
+                continue;
+            };
+            let (thread, time) = (action.thread, action.time.clone());
+            self.add_span(thread, SpanKind::Critical(step as u32), &time);
+            first = Some(time.start.min(first.unwrap_or(i64::MAX)));
+        }
+        first.unwrap_or(i64::MIN)
+    }
+
+    /// `jobs` is Bazel's limit, if it is a number. `None` if the profile has no build.
+    pub(super) fn divide(
+        mut self,
+        duration_ms: u64,
+        jobs: Option<usize>,
+    ) -> Option<(TimeShares, TimeEvidence)> {
+        let is_whole = self.edges.len() + self.critical_path.len() < EDGES_MAX;
+        let analysis_start = self.analysis_start.filter(|_| is_whole)?;
+        let path_start = self.mark_critical_path();
+        let completion = self.completion.unwrap_or(self.end);
+        let window_end = self.launch.saturating_add_unsigned(duration_ms.saturating_mul(1000));
+        // They divide the sweep's intervals, and have no other effect.
+        for time in [analysis_start, self.analysis_end, completion, self.end] {
+            let thread = self.threads.len() as u32;
+            self.add_span(thread, SpanKind::Activity(Activity::Other), &(time..time));
+        }
+        self.edges.sort_unstable_by_key(|edge| (edge.time, !edge.is_start));
+        let peak = peak_actions(&self.edges);
+        let phases =
+            Phases { analysis_start, analysis_end: self.analysis_end, path_start, completion };
+        // The default depends on the client's CPUs. Exclusive tests run alone at any limit.
+        let jobs = jobs.unwrap_or(peak.max(2));
+        let mut sweep = Sweep::new(phases, jobs, self.threads.len() + 1, self.critical_path.len());
+        let mut now = self.launch;
+        for edge in &self.edges {
+            let until = edge.time.min(window_end).max(now);
+            sweep.pass(now, (until - now) as f64);
+            sweep.apply(edge);
+            now = until;
+        }
+        let shares = sweep.shares(duration_ms);
+        Some((shares, self.evidence(&sweep, peak)))
+    }
+
+    fn evidence(&self, sweep: &Sweep, peak: usize) -> TimeEvidence {
+        let lone = self.critical_path.iter().zip(&sweep.alone).max_by(|a, b| a.1.total_cmp(b.1));
+        let name = lone.map_or("", |((name, _), _)| name);
+        TimeEvidence {
+            busy_ms: millis(sweep.in_actions.iter().sum::<f64>() + sweep.at_job_limit),
+            chain_ms: millis(sweep.chain.max(self.longest_run as f64)),
+            job_limit_ms: millis(sweep.at_job_limit),
+            throttle_ms: millis(sweep.in_actions[Activity::Throttle as usize]),
+            remote_run_ms: millis(self.remote_run as f64),
+            concurrent_actions: peak as u64,
+            jvm_compilations: self.compilations.unsigned_abs(),
+            shortest_compilation_ms: millis(self.shortest_compilation.unwrap_or(0) as f64),
+            lone_action: name[..name.floor_char_boundary(1000)].to_owned(),
+            lone_action_ms: lone.map_or(0, |(_, alone)| millis(*alone)),
+        }
+    }
+}
+
+fn millis(micros: f64) -> u64 {
+    (micros / 1000.0) as u64
+}
+
+/// `edges` are sorted. One action may begin in the microsecond in which another ends.
+fn peak_actions(edges: &[Edge]) -> usize {
+    let (mut open, mut peak) = (0_isize, 0);
+    for same_time in edges.chunk_by(|one, other| one.time == other.time) {
+        let actions = same_time.iter().filter(|edge| matches!(edge.kind, SpanKind::Action));
+        open += actions.map(|edge| if edge.is_start { 1 } else { -1 }).sum::<isize>();
+        peak = peak.max(open);
+    }
+    peak.unsigned_abs()
+}
+
+struct Phases {
+    analysis_start: i64,
+    analysis_end: i64,
+    path_start: i64,
+    completion: i64,
+}
+
+/// The open spans of a thread.
+#[derive(Clone, Copy, Default)]
+struct Thread {
+    activities: [usize; ACTIVITIES],
+    actions: usize,
+}
+
+impl Thread {
+    fn activity(&self) -> usize {
+        self.activities.iter().position(|open| *open > 0).unwrap_or(Activity::Other as usize)
+    }
+}
+
+/// What is open at one time, and the totals until then.
+struct Sweep {
+    phases: Phases,
+    jobs: usize,
+    threads: Vec<Thread>,
+    /// The number of threads with each activity: outside an action, and within one.
+    open: [[usize; ACTIVITIES]; 2],
+    /// The thread of the critical path, and its step.
+    critical: Option<(u32, u32)>,
+    start: f64,
+    fetch: f64,
+    analysis: f64,
+    late_transfer: f64,
+    at_job_limit: f64,
+    in_actions: [f64; ACTIVITIES],
+    /// Commands on threads without an action, as with dynamic execution.
+    detached: f64,
+    /// The critical path without its waits.
+    chain: f64,
+    /// For each of its steps, the time without any other action.
+    alone: Vec<f64>,
+}
+
+impl Sweep {
+    fn new(phases: Phases, jobs: usize, thread_count: usize, step_count: usize) -> Self {
+        let mut open = [[0; ACTIVITIES]; 2];
+        open[0][Activity::Other as usize] = thread_count;
+        Self {
+            phases,
+            jobs,
+            threads: vec![Thread::default(); thread_count],
+            open,
+            critical: None,
+            start: 0.0,
+            fetch: 0.0,
+            analysis: 0.0,
+            late_transfer: 0.0,
+            at_job_limit: 0.0,
+            in_actions: [0.0; ACTIVITIES],
+            detached: 0.0,
+            chain: 0.0,
+            alone: vec![0.0; step_count],
+        }
+    }
+
+    fn apply(&mut self, edge: &Edge) {
+        let thread = &mut self.threads[edge.thread as usize];
+        self.open[usize::from(thread.actions > 0)][thread.activity()] -= 1;
+        let change =
+            |count: &mut usize| *count = if edge.is_start { *count + 1 } else { *count - 1 };
+        match edge.kind {
+            SpanKind::Activity(activity) => change(&mut thread.activities[activity as usize]),
+            SpanKind::Action => change(&mut thread.actions),
+            SpanKind::Critical(step) if edge.is_start => self.critical = Some((edge.thread, step)),
+            SpanKind::Critical(step) => drop(self.critical.take_if(|(_, open)| *open == step)),
+        }
+        self.open[usize::from(thread.actions > 0)][thread.activity()] += 1;
+    }
+
+    /// Counts the `length` from `now` on, in which nothing begins or ends.
+    fn pass(&mut self, now: i64, length: f64) {
+        let [outside, inside] = self.open;
+        let is_outside = |activity: Activity| outside[activity as usize] > 0;
+        let actions: usize = inside.iter().sum();
+        let is_early = actions == 0 || now < self.phases.path_start;
+        if is_outside(Activity::Execution) && actions > 0 {
+            self.detached += length;
+        }
+        if let Some((thread, step)) = self.critical {
+            let activity = self.threads[thread as usize].activity();
+            self.in_actions[activity] += length;
+            let is_waiting = [Activity::Throttle, Activity::Queue].map(|it| it as usize);
+            self.chain += if is_waiting.contains(&activity) { 0.0 } else { length };
+            self.alone[step as usize] += if actions == 1 { length } else { 0.0 };
+        } else if is_early && is_outside(Activity::Fetch) {
+            self.fetch += length;
+        } else if now < self.phases.analysis_start {
+            self.start += length;
+        } else if is_early && now < self.phases.analysis_end {
+            self.analysis += length;
+        } else if actions >= self.jobs
+            && inside[Activity::Queue as usize] == 0
+            && inside[Activity::Throttle as usize] == 0
+        {
+            self.at_job_limit += length;
+        } else if actions > 0 {
+            for (total, count) in self.in_actions.iter_mut().zip(inside) {
+                *total += length * count as f64 / actions as f64;
+            }
+        } else if is_outside(Activity::Transfer) {
+            self.late_transfer += length;
+        } else if now < self.phases.completion && !is_outside(Activity::Merged) {
+            self.analysis += length;
+        }
+    }
+
+    fn shares(&self, duration_ms: u64) -> TimeShares {
+        let of = |activity: Activity| self.in_actions[activity as usize];
+        let is_understood = self.detached < duration_ms as f64 * 1000.0 / DETACHED_DIVISOR;
+        let own_work = if is_understood { of(Activity::Other) } else { 0.0 };
+        let mut shares = TimeShares {
+            start_ms: millis(self.start),
+            fetch_ms: millis(self.fetch + of(Activity::Fetch)),
+            analysis_ms: millis(self.analysis),
+            client_ms: millis(
+                self.at_job_limit + of(Activity::Throttle) + of(Activity::Client) + own_work,
+            ),
+            transfer_ms: millis(self.late_transfer + of(Activity::Transfer)),
+            queue_ms: millis(of(Activity::Queue)),
+            execution_ms: millis(of(Activity::Execution)),
+            unknown_ms: 0,
+        };
+        let known: u64 = reports::time_shares::parts(&shares).iter().map(|part| part.ms).sum();
+        shares.unknown_ms = duration_ms.saturating_sub(known);
+        shares
+    }
+}
