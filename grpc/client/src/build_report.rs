@@ -60,7 +60,9 @@ pub(super) fn time_text(build: &InvocationSummary) -> String {
         let share = format_percent(part.ms, build.duration_ms);
         [part.name.to_owned(), format_millis(part.ms), share, "#".repeat(length as usize)]
     });
-    table(["WHERE THE TIME WENT", "TOOK", "SHARE", ""], rows)
+    let is_unknown = build.time_shares.is_some_and(|it| it.unknown_ms == build.duration_ms.max(1));
+    let note = "This needs the whole profile of a build by Bazel 7, 8 or 9.\n";
+    table(["WHERE THE TIME WENT", "TOOK", "SHARE", ""], rows) + if is_unknown { note } else { "" }
 }
 
 /// The parts that are at least a tenth of the time, the largest first.

@@ -5,7 +5,8 @@ use proto::node::TimeShares;
 use reports::time_shares::parts;
 
 const ACTION: &str = "action processing";
-const REMOTE: &str = "remote action execution";
+const CALL: &str = "remote action execution";
+const REMOTE: &str = "Remote execution process wall time";
 const QUEUE: &str = "Remote execution queuing time";
 const UPLOAD: &str = "Remote execution upload time";
 const PATH: &str = "critical path component";
@@ -56,6 +57,31 @@ fn each_moment_counts_once_for_what_the_build_waited_for() {
             "start 2, analysis 2, client 1, execution 6",
         ),
         (with(&[("", "merged 9 events", 2, 1, 4)]), 200, "start 2, execution 6, unknown 3"),
+        (
+            vec![
+                (ACTION, "a", 1, 2, 8),
+                (PATH, "action 'a'", 0, 2, 8),
+                (QUEUE, "", 1, 2, 8),
+                ("Fetching repository", "", 3, 1, 10),
+            ],
+            200,
+            "start 2, fetch 9",
+        ),
+        (
+            vec![
+                (CALL, "execute remotely", 1, 4, 10),
+                (REMOTE, "", 1, 9, 10),
+                critical[0],
+                critical[1],
+            ],
+            200,
+            "start 2, analysis 3, transfer 5, execution 1",
+        ),
+        (
+            vec![(CALL, "execute remotely", 1, 4, 10), critical[0], critical[1]],
+            200,
+            "start 2, analysis 3, unknown 6",
+        ),
         // Dynamic execution runs its commands on other threads.
         (
             vec![critical[0], critical[1], (REMOTE, "", 2, 4, 10)],

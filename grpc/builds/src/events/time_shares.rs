@@ -1,7 +1,8 @@
 //! Divides the wall time of a build by what it waited for. Each moment counts once:
 //!
 //! 1. While an action of the critical path is in progress, for what that action is doing.
-//! 2. Before that path, for fetching or analysis while those last.
+//! 2. Before that path, for fetching or analysis while those last. If they outlast the path, it has
+//!    delayed nothing, and they come first.
 //! 3. While all jobs are taken and no action queues, for the client's limits.
 //! 4. While other actions are in progress, in equal parts for what each is doing.
 //! 5. Otherwise for the phase that Bazel is in.
@@ -17,6 +18,11 @@ use std::{hash::BuildHasher, ops::Range};
 const EDGES_MAX: usize = 4_000_000;
 /// Compilers that start a JVM for each action, unless they run as persistent workers.
 const JVM_COMPILERS: [&str; 3] = ["Javac", "KotlinCompile", "Scalac"];
+/// The part of such a run that a warm compiler saves, as measured for small libraries, and its limit.
+const JVM_START_PERCENT: i64 = 70;
+const JVM_START_MAX: i64 = 5_000_000;
+/// Bazel omits the short spans of the server, so a shorter call may have none.
+const BARE_CALL_MAX: i64 = 100_000;
 /// If this part of the time has commands outside any action's thread, actions are not understood.
 const DETACHED_DIVISOR: f64 = 20.0;
 
@@ -30,8 +36,10 @@ enum Activity {
     Transfer,
     Execution,
     Fetch,
-    /// A large profile joins short spans, and drops their categories.
-    Merged,
+    /// Short spans that a large profile has joined, or a call without the server's times.
+    Unknown,
+    /// An Execute call, outside the times that the server reports.
+    Call,
     /// Within an action, and no other span.
     Other,
 }
@@ -68,7 +76,10 @@ pub(super) struct Spans {
     critical_path: Vec<(String, Range<i64>)>,
     /// The latest remote command of each thread. Bazel writes it before its action.
     commands: HashMap<u32, Range<i64>>,
+    /// Its latest Execute call, until a span of the server begins within it.
+    bare_calls: HashMap<u32, Range<i64>>,
     launch: i64,
+    fetch_end: i64,
     analysis_start: Option<i64>,
     analysis_end: i64,
     completion: Option<i64>,
@@ -76,7 +87,8 @@ pub(super) struct Spans {
     remote_run: i64,
     longest_run: i64,
     compilations: i64,
-    shortest_compilation: Option<i64>,
+    jvm_starts: i64,
+    shortest_lookup: Option<i64>,
 }
 
 fn activity_of(event: &TraceEvent<'_>) -> Option<Activity> {
@@ -89,12 +101,14 @@ fn activity_of(event: &TraceEvent<'_>) -> Option<Activity> {
         ("Remote execution queuing time", _) => Activity::Queue,
         ("Remote execution upload time" | "remote action cache check", _)
         | ("remote output download", _) => Activity::Transfer,
-        ("remote action execution" | "local action execution" | "local execution in worker", _)
+        ("remote action execution", _) => Activity::Call,
+        ("local action execution" | "local execution in worker", _)
+        | ("Remote execution file fetching" | "Remote execution setup", _)
         | ("Remote execution process wall time" | "waiting for response from worker", _)
         | ("general information", "subprocess.run") => Activity::Execution,
         ("Fetching repository" | "Starlark repository function call", _) => Activity::Fetch,
         ("bazel module processing", name) if name.starts_with("download file") => Activity::Fetch,
-        ("", name) if name.starts_with("merged ") => Activity::Merged,
+        ("", name) if name.starts_with("merged ") => Activity::Unknown,
         _ => return None,
     })
 }
@@ -139,31 +153,50 @@ impl Spans {
         let Some(activity) = activity_of(event) else { return };
         let thread = self.thread(event);
         self.add_span(thread, SpanKind::Activity(activity), &time);
+        match activity {
+            Activity::Fetch => self.fetch_end = self.fetch_end.max(time.end),
+            Activity::Call if event.name == "execute remotely" => {
+                self.bare_calls.insert(thread, time.clone());
+            }
+            Activity::Queue | Activity::Execution
+                if self.bare_calls.get(&thread).is_some_and(|call| call.contains(&time.start)) =>
+            {
+                self.bare_calls.remove(&thread);
+            }
+            _ => {}
+        }
         if event.cat == "Remote execution process wall time" {
             self.remote_run = self.remote_run.saturating_add(time.end - time.start);
             self.longest_run = self.longest_run.max(time.end - time.start);
             self.commands.insert(thread, time);
+        } else if event.cat == "remote action cache check" {
+            let shortest = self.shortest_lookup.unwrap_or(i64::MAX);
+            self.shortest_lookup = Some(shortest.min(time.end - time.start));
         }
     }
 
     fn add_action(&mut self, event: &TraceEvent<'_>, time: Range<i64>) {
         let thread = self.thread(event);
         self.add_span(thread, SpanKind::Action, &time);
+        // It was cancelled, or the server's clock differs from the client's.
+        let call = self.bare_calls.remove(&thread);
+        if let Some(call) = call.filter(|call| call.end - call.start > BARE_CALL_MAX) {
+            self.add_span(thread, SpanKind::Activity(Activity::Unknown), &call);
+        }
         let command = self.commands.remove(&thread).filter(|run| time.contains(&run.start));
         if let Some(run) = command.filter(|_| JVM_COMPILERS.contains(&&*event.args.mnemonic)) {
-            let shortest = self.shortest_compilation.get_or_insert(i64::MAX);
-            *shortest = (run.end - run.start).min(*shortest);
+            self.jvm_starts += JVM_START_MAX.min((run.end - run.start) * JVM_START_PERCENT / 100);
             self.compilations += 1;
         }
         let name_hash = FixedState::default().hash_one(&*event.name);
         self.actions.push(Action { name_hash, thread, time });
     }
 
-    /// Marks the actions of the critical path, and returns when the first begins. Actions in
+    /// Marks the actions of the critical path, and returns from when it counts. Actions in
     /// several configurations have one name, so the time decides.
     fn mark_critical_path(&mut self) -> i64 {
         self.actions.sort_unstable_by_key(|action| (action.name_hash, action.time.start));
-        let mut first = None;
+        let (mut first, mut last) = (i64::MAX, i64::MIN);
         for step in 0..self.critical_path.len() {
             let (name, time) = &self.critical_path[step];
             let (hash, middle) =
@@ -176,9 +209,10 @@ impl Spans {
             };
             let (thread, time) = (action.thread, action.time.clone());
             self.add_span(thread, SpanKind::Critical(step as u32), &time);
-            first = Some(time.start.min(first.unwrap_or(i64::MAX)));
+            (first, last) = (first.min(time.start), last.max(time.end));
         }
-        first.unwrap_or(i64::MIN)
+        let prepared = self.fetch_end.max(self.analysis_end);
+        if prepared > last { prepared } else { first }
     }
 
     /// `jobs` is Bazel's limit, if it is a number. `None` if the profile has no build.
@@ -226,7 +260,9 @@ impl Spans {
             remote_run_ms: millis(self.remote_run as f64),
             concurrent_actions: peak as u64,
             jvm_compilations: self.compilations.unsigned_abs(),
-            shortest_compilation_ms: millis(self.shortest_compilation.unwrap_or(0) as f64),
+            jvm_start_ms: millis(self.jvm_starts as f64),
+            after_analysis_ms: millis((self.end - self.fetch_end.max(self.analysis_end)) as f64),
+            round_trip_ms: millis(self.shortest_lookup.unwrap_or(0) as f64),
             lone_action: name[..name.floor_char_boundary(1000)].to_owned(),
             lone_action_ms: lone.map_or(0, |(_, alone)| millis(*alone)),
         }
@@ -336,7 +372,7 @@ impl Sweep {
         if is_outside(Activity::Execution) && actions > 0 {
             self.detached += length;
         }
-        if let Some((thread, step)) = self.critical {
+        if let Some((thread, step)) = self.critical.filter(|_| now >= self.phases.path_start) {
             let activity = self.threads[thread as usize].activity();
             self.in_actions[activity] += length;
             let is_waiting = [Activity::Throttle, Activity::Queue].map(|it| it as usize);
@@ -359,7 +395,7 @@ impl Sweep {
             }
         } else if is_outside(Activity::Transfer) {
             self.late_transfer += length;
-        } else if now < self.phases.completion && !is_outside(Activity::Merged) {
+        } else if now < self.phases.completion && !is_outside(Activity::Unknown) {
             self.analysis += length;
         }
     }
@@ -375,7 +411,7 @@ impl Sweep {
             client_ms: millis(
                 self.at_job_limit + of(Activity::Throttle) + of(Activity::Client) + own_work,
             ),
-            transfer_ms: millis(self.late_transfer + of(Activity::Transfer)),
+            transfer_ms: millis(self.late_transfer + of(Activity::Transfer) + of(Activity::Call)),
             queue_ms: millis(of(Activity::Queue)),
             execution_ms: millis(of(Activity::Execution)),
             unknown_ms: 0,

@@ -19,12 +19,12 @@ const SAVED_MS_MIN: u64 = 1000;
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 /// As `login` sets it.
 const JOBS_MIN: u64 = 200;
-/// Larger uploads may be limited by the line, and then more at a time do not help.
-const UPLOAD_BYTES_PER_ACTION_MAX: u64 = 256 << 10;
+/// Longer uploads are limited by the line, and then more at a time do not help.
+const UPLOAD_ROUND_TRIPS_MAX: u64 = 4;
+/// Nearer to the node, uploads wait for the client's CPUs, and more at a time do not help either.
+const ROUND_TRIP_MS_MIN: u64 = 5;
 /// Each worker is cold for its first compilation.
 const COMPILATIONS_MIN: u64 = 8;
-/// The part of the shortest compilation that is the start of a JVM, in percent.
-const JVM_START_PERCENT: u64 = 70;
 /// Bazel's limit.
 const SHARDS_MAX: usize = 50;
 const FLAGS_PAGE: &str = "https://bazel.build/reference/command-line-reference";
@@ -39,8 +39,8 @@ struct Facts {
     evidence: TimeEvidence,
     /// Of the smallest pool that the build has used, now; 0 if that is not known.
     slots: u64,
-    /// The mean of the executions; `None` without a record of the calls.
-    upload_bytes: Option<u64>,
+    /// The mean time of an execution's uploads; `None` without a record of the calls.
+    upload_ms: Option<u64>,
     /// Whether the farm has them, and the build has not asked for them.
     lacks_workers: bool,
 }
@@ -66,6 +66,11 @@ impl MaskedBuild {
         if let Some(calls) = calls.filter(|_| facts.evidence.busy_ms >= saved_ms_min) {
             all.extend(self.miss_advice(&facts, calls).await);
         }
+        for advice in &mut all {
+            if !matches!(advice.kind(), Kind::ColdBazel | Kind::DiscardedAnalysis) {
+                advice.saved_ms = advice.saved_ms.min(facts.evidence.after_analysis_ms);
+            }
+        }
         all.retain(|advice| advice.saved_ms >= saved_ms_min);
         all.sort_by_key(|advice| Reverse(advice.saved_ms));
         self.invocation.advice = all;
@@ -77,12 +82,11 @@ impl MaskedBuild {
         let calls = calls.and_then(|calls| calls.summary.as_ref());
         let used = calls.map_or(&[][..], |calls| &calls.pools);
         let executions: u64 = used.iter().map(|pool| pool.executions).sum();
-        let received = calls.and_then(|calls| Some(calls.counts.as_ref()?.received_bytes));
         let mut facts = Facts {
             details: details(self.invocation.summary.as_ref()?).clone(),
             shares,
             evidence,
-            upload_bytes: received.and_then(|bytes| bytes.checked_div(executions)),
+            upload_ms: timeline.upload_ms.checked_div(executions),
             ..Facts::default()
         };
         if let Some(farm) = &self.builds.context.node.executions {
@@ -143,7 +147,7 @@ impl MaskedBuild {
         };
         let (id, instance) = (url_encode(&build.id), url_encode(&build.instance_name));
         let link = format!("/build/{id}/explain?instance={instance}");
-        let saved_ms = facts.evidence.busy_ms.saturating_mul(misses) / explained.misses.max(1);
+        let saved_ms = facts.saved_by_hits(misses, explained.misses);
         Some(advice(Kind::Misses, saved_ms, ["Avoid cache misses", &text, &line, &link]))
     }
 
@@ -207,19 +211,31 @@ impl Facts {
         remote_run_ms.checked_div(slots).map_or(0, |ms| busy_ms.saturating_sub(chain_ms.max(ms)))
     }
 
+    /// The critical path may consist of the misses that remain.
+    fn saved_by_hits(&self, avoided: u64, misses: u64) -> u64 {
+        let TimeEvidence { busy_ms, chain_ms, .. } = self.evidence;
+        let share_ms = busy_ms.saturating_mul(avoided) / misses.max(1);
+        if avoided < misses { share_ms.min(busy_ms.saturating_sub(chain_ms)) } else { share_ms }
+    }
+
     fn warm_bazel(&self) -> Option<Advice> {
         let TimeShares { start_ms, fetch_ms, analysis_ms, .. } = self.shares;
         let InvocationDetails { restart_reason, discarded_analysis, .. } = &self.details;
         if !restart_reason.is_empty() {
-            let cause = match &**restart_reason {
-                "no_daemon" => "None was running: keep it and its output base between builds.",
-                "new_options" => "The startup options had changed: keep them the same.",
-                "new_version" => "The version of Bazel had changed.",
-                _ => "The previous one did not respond.",
+            let (cause, line) = match &**restart_reason {
+                "no_daemon" => (
+                    "None was running: keep it and its output base between builds.",
+                    "startup --max_idle_secs=86400",
+                ),
+                "new_options" => (
+                    "The startup options had changed: keep them the same. This lists them:",
+                    "bazel info --announce_rc workspace",
+                ),
+                // A new version or a crash is no habit that could be changed.
+                _ => return None,
             };
             let text = format!("Bazel started a new server, and loaded everything again. {cause}");
-            let (line, link) =
-                ("startup --max_idle_secs=86400", "https://bazel.build/run/client-server");
+            let link = "https://bazel.build/run/client-server";
             let saved_ms = start_ms + fetch_ms + analysis_ms;
             return Some(advice(Kind::ColdBazel, saved_ms, ["Keep Bazel warm", &text, line, link]));
         }
@@ -250,10 +266,9 @@ impl Facts {
     }
 
     fn more_slots(&self) -> Option<Advice> {
-        let TimeEvidence { concurrent_actions, remote_run_ms, chain_ms, .. } = self.evidence;
-        let wanted = remote_run_ms.div_ceil(chain_ms.max(1)).min(concurrent_actions);
+        let wanted = self.evidence.concurrent_actions;
         let text = format!(
-            "The build waited {} for slots. It could have used {} at a time, besides those of \
+            "The build waited {} for slots. It could have used up to {} at a time, besides those of \
              other builds. An operator adds a machine with:",
             time(self.shares.queue_ms),
             format_count(wanted),
@@ -264,7 +279,9 @@ impl Facts {
     }
 
     fn throttle(&self) -> Option<Advice> {
-        self.upload_bytes.filter(|bytes| *bytes <= UPLOAD_BYTES_PER_ACTION_MAX)?;
+        let round_trip_ms =
+            Some(self.evidence.round_trip_ms).filter(|ms| *ms >= ROUND_TRIP_MS_MIN)?;
+        self.upload_ms.filter(|ms| *ms <= UPLOAD_ROUND_TRIPS_MAX * round_trip_ms)?;
         let text = format!(
             "The build waited {} because Bazel uploads the inputs of only one action for each of \
              its CPUs at a time. Without that limit it needs more memory.",
@@ -280,18 +297,15 @@ impl Facts {
     }
 
     fn workers(&self) -> Option<Advice> {
-        let TimeEvidence { jvm_compilations, shortest_compilation_ms, .. } = self.evidence;
+        let TimeEvidence { jvm_compilations, jvm_start_ms, .. } = self.evidence;
         (self.lacks_workers && jvm_compilations >= COMPILATIONS_MIN).then_some(())?;
-        let starts_ms = jvm_compilations * shortest_compilation_ms * JVM_START_PERCENT / 100;
         let remote_ms =
             self.shares.execution_ms + self.shares.queue_ms + self.evidence.job_limit_ms;
         let saved_ms =
-            remote_ms.saturating_mul(starts_ms).checked_div(self.evidence.remote_run_ms)?;
+            remote_ms.saturating_mul(jvm_start_ms).checked_div(self.evidence.remote_run_ms)?;
         let text = format!(
-            "{} compilations each started a JVM, and none took less than {}. The farm can keep \
-             compilers running.",
+            "{} compilations each started a JVM. The farm can keep compilers running.",
             format_count(jvm_compilations),
-            time(shortest_compilation_ms),
         );
         let (line, link) =
             (format!("build {WORKERS_FLAG}"), "https://bazel.build/remote/persistent");
@@ -310,11 +324,12 @@ mod tests {
             chain_ms: 10_000,
             remote_run_ms: 200_000,
             concurrent_actions: 200,
-            shortest_compilation_ms: 2000,
+            jvm_start_ms: 140_000,
+            round_trip_ms: 50,
             ..TimeEvidence::default()
         };
         let shares = TimeShares { analysis_ms: 5000, execution_ms: 100_000, ..Default::default() };
-        Facts { evidence, shares, slots: 10, upload_bytes: Some(1000), ..Facts::default() }
+        Facts { evidence, shares, slots: 10, upload_ms: Some(120), ..Facts::default() }
     }
 
     #[test]
@@ -323,7 +338,7 @@ mod tests {
             (facts.evidence.job_limit_ms, facts.evidence.concurrent_actions) = (90_000, 2);
         }
         type Change<'a> = &'a dyn Fn(&mut Facts);
-        let rows: [(Change<'_>, _); 12] = [
+        let rows: [(Change<'_>, _); 13] = [
             (&|_| {}, None),
             (&|it| it.details.restart_reason = "no_daemon".into(), Some((Kind::ColdBazel, 5))),
             (&|it| it.details.discarded_analysis = "a".into(), Some((Kind::DiscardedAnalysis, 5))),
@@ -333,7 +348,8 @@ mod tests {
             (&|it| it.shares.queue_ms = 95_000, Some((Kind::Slots, 90))),
             (&|it| it.evidence.throttle_ms = 90_000, Some((Kind::Throttle, 80))),
             (&|it| (it.evidence.throttle_ms, it.slots) = (90_000, 2), None),
-            (&|it| (it.evidence.throttle_ms, it.upload_bytes) = (90_000, Some(1 << 20)), None),
+            (&|it| (it.evidence.throttle_ms, it.upload_ms) = (90_000, Some(800)), None),
+            (&|it| (it.evidence.throttle_ms, it.evidence.round_trip_ms) = (90_000, 1), None),
             (&|it| it.evidence.jvm_compilations = 100, None),
             (
                 &|it| (it.evidence.jvm_compilations, it.lacks_workers) = (100, true),
@@ -347,6 +363,12 @@ mod tests {
             let found: Vec<_> = all.map(|it| (it.kind(), it.saved_ms / 1000)).collect();
             assert_eq!(found, Vec::from_iter(expected), "row {row}");
         }
+    }
+
+    #[test]
+    fn hits_save_the_critical_path_only_if_no_miss_remains() {
+        let saved = [10, 95, 100].map(|avoided| facts().saved_by_hits(avoided, 100));
+        assert_eq!(saved, [10_000, 90_000, 100_000]);
     }
 
     #[test]

@@ -96,6 +96,14 @@ mod tests {
     }
 
     #[test]
+    fn the_command_of_a_test_hides_its_arguments() {
+        let command = "bazel_tools/tools/test/test-setup.sh app/a_test --verbose correct-horse";
+        let arguments: Vec<String> = command.split(' ').map(str::to_owned).collect();
+        let shown = Secrets::default().redact_arguments(&arguments).join(" ");
+        assert_eq!(shown, command.replace("correct-horse", REDACTED));
+    }
+
+    #[test]
     fn switches_and_allowed_names_are_shown() {
         let options = "--build_metadata=ALLOW_ENV=FLAVOR --define=FLAVOR=vanilla --define=a=large \
             --define=ssl=disabled --test_arg=--verbose --run_under=//tools:trace \

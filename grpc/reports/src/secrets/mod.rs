@@ -54,6 +54,7 @@ const COMMON_PASSWORDS: [&str; 6] =
     ["postgres", "password", "example", "testing", "default", "docker"];
 const FINGERPRINTS_MAX: usize = 50_000;
 const INHERITED_VARIABLES_MAX: usize = 1000;
+const TEST_WRAPPER: &str = "tools/test/test-setup.sh";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// Options whose values become part of commands, besides `--copt` and its like.
 const COMMAND_OPTIONS: [&str; 9] = [
@@ -276,8 +277,12 @@ impl Secrets {
     /// The arguments of a command, or Bazel's options, as they may be shown.
     pub fn redact_arguments(&self, arguments: &[String]) -> Vec<String> {
         let pairs = arguments.iter().zip(secret_starts(arguments));
-        let pairs = pairs.map(|(argument, start)| {
-            let free_form = self.hidden_value(argument).map(|value| value.start);
+        // In the command of a test, `--test_arg` and `--run_under` follow its first program.
+        let is_test = arguments.first().is_some_and(|first| first.ends_with(TEST_WRAPPER));
+        let pairs = pairs.enumerate().map(|(at, (argument, start))| {
+            let option = if is_test && at >= 2 { "--test_arg=" } else { "" };
+            let free_form =
+                self.hidden_value(&format!("{option}{argument}")).map(|it| it.start - option.len());
             (argument, start.into_iter().chain(free_form).min())
         });
         let redacted = pairs.map(|(argument, start)| match start {
