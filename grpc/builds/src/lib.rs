@@ -8,7 +8,7 @@
 //!
 //! `store` keeps both under one index and one retention policy, and `replication` copies both to
 //! the build's replicas. [`Builds`] answers queries from all nodes, and names those that are
-//! missing. `report`, `explain`, `findings`, `recall` and `unused_inputs` are analyses on top of it.
+//! missing. `report`, `explain`, `findings`, `recall` and `unused_inputs` build on it.
 
 #![expect(missing_docs, reason = "used only by the binary; a comment must add to the name")]
 

@@ -83,7 +83,8 @@ fn log_in_to_a_project_with_an_earlier_service(version: &str) {
         bazel query 'deps(//app:fetched, 1)'; bazel build //app:all; bazel cquery //app:main
         # The next job finds the server running.
         # Bazel keeps the killed job's token for a few seconds.
-        CI_JOB_ID=2; for try in {1..100}; do bazel build --nobuild //app:main >~/refused 2>&1 || break; done
+        CI_JOB_ID=2
+        for try in {1..100}; do bazel build --nobuild //app:main >~/refused 2>&1 || break; done
         grep -q 'another CI job' ~/refused; ringforge login <~/alice
         bazel build --remote_executor= //app:all
         curl -sfk --oauth2-bearer $(grep -o 'rf_[^/]*' ~/admin) https://127.0.0.1:8980/metrics |

@@ -18,7 +18,7 @@ use std::{hash::BuildHasher, ops::Range};
 const EDGES_MAX: usize = 4_000_000;
 /// Compilers that start a JVM for each action, unless they run as persistent workers.
 const JVM_COMPILERS: [&str; 3] = ["Javac", "KotlinCompile", "Scalac"];
-/// The part of such a run that a warm compiler saves, as measured for small libraries, and its limit.
+/// The part of such a run that a warm compiler saves for a small library, and its limit.
 const JVM_START_PERCENT: i64 = 70;
 const JVM_START_MAX: i64 = 5_000_000;
 /// Bazel omits the short spans of the server, so a shorter call may have none.

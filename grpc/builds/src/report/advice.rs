@@ -114,7 +114,7 @@ impl MaskedBuild {
         let (count, saved_ms) = choose_shards(&cases, attempt.duration_ms, facts.slots)?;
         let text = format!(
             "For {}, nothing but {label} was running. Its {} cases can run side by side, if its \
-             test runner supports shards. Add this to the target:",
+             test runner supports shards. This line belongs in the target.",
             time(facts.evidence.lone_action_ms),
             format_count(cases.len()),
         );
@@ -228,7 +228,7 @@ impl Facts {
                     "startup --max_idle_secs=86400",
                 ),
                 "new_options" => (
-                    "The startup options had changed: keep them the same. This lists them:",
+                    "The startup options had changed: keep them the same. This lists them.",
                     "bazel info --announce_rc workspace",
                 ),
                 // A new version or a crash is no habit that could be changed.
@@ -241,7 +241,7 @@ impl Facts {
         }
         let text = format!(
             "Bazel discarded its analysis: {discarded_analysis}. Use the same options in all \
-             commands. With this line, Bazel refuses a change:"
+             commands. With this line, Bazel refuses a change."
         );
         let link = "https://bazel.build/advanced/performance/iteration-speed";
         let texts =
@@ -268,8 +268,8 @@ impl Facts {
     fn more_slots(&self) -> Option<Advice> {
         let wanted = self.evidence.concurrent_actions;
         let text = format!(
-            "The build waited {} for slots. It could have used up to {} at a time, besides those of \
-             other builds. An operator adds a machine with:",
+            "The build waited {} for slots. It could have used up to {} at a time, besides those \
+             of other builds. An operator can add a machine.",
             time(self.shares.queue_ms),
             format_count(wanted),
         );

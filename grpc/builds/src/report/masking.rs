@@ -1,5 +1,5 @@
 //! [`MaskedBuild`]: the texts of a build as a caller may see them. Logs of failures and the profile
-//! are kept with the build, without the secrets that its events declare. Other files are in the CAS.
+//! are kept with the build, without the secrets that its events declare. Others are in the CAS.
 
 use crate::{Builds, blocking::run_blocking};
 use base::digest::Digest;

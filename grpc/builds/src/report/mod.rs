@@ -19,7 +19,7 @@ use reports::{summaries::lookups, terminal::plain_text, time_shares};
 pub const OUTPUTS_MAX: usize = 5;
 /// Bytes of each such output.
 pub const OUTPUT_BYTES_MAX: usize = 16 << 10;
-/// The end of the console log in which Bazel's own errors are searched, and the lines that are kept.
+/// The end of the console log that is searched for Bazel's errors, and the lines that are kept.
 const CONSOLE_BYTES_MAX: u32 = 256 << 10;
 const ERROR_LINES_MAX: usize = 40;
 

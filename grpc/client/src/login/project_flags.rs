@@ -69,7 +69,7 @@ impl<'a> ProjectFlags<'a> {
         }
     }
 
-    /// The platform properties with which Bazel sends actions to the node, unless a platform has any.
+    /// The properties with which Bazel sends actions to the node, unless a platform has any.
     pub(super) fn default_properties(&self) -> Vec<&RcOption> {
         let all = self.files.in_effect("build", "");
         let executor = all.iter().rfind(|it| it.name == "remote_executor");

@@ -19,7 +19,7 @@ const JOB_VARIABLES: [&str; 10] = [
     "SYSTEM_JOBID",
     "CIRCLE_WORKFLOW_JOB_ID",
 ];
-/// Only this one tells the jobs of a GitHub matrix apart. Steps overwrite it to keep a Bazel server.
+/// Only this one tells the jobs of a GitHub matrix apart. Steps change it to keep Bazel alive.
 const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 const TRACKING_PREFIX: &str = "github_";
 

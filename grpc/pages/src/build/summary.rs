@@ -1,4 +1,4 @@
-//! The page of one build: failures first, then its time and advice, console, targets, timeline and cache statistics.
+//! The page of one build: failures first, then its time and advice, and then the details.
 
 use crate::{
     StatusPages,

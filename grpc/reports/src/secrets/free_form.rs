@@ -1,4 +1,4 @@
-//! Bazel's options that carry any text of the user. Their values are hidden like those of variables.
+//! Bazel's options that carry any text. Their values are hidden like those of variables.
 
 use crate::secrets::patterns::{has_random_word, is_revision_name, is_secret_name, split_name};
 

@@ -1,5 +1,5 @@
-//! A build's report divides its time and ranks advice, from the profile of a real Bazel. The actions
-//! sleep, so the causes do not depend on the machine's speed.
+//! A build's report divides its time and ranks advice, from the profile of a real Bazel. The
+//! actions sleep, so the causes do not depend on the machine's speed.
 
 use super::{BAZEL, write_workspace_for_tests};
 use crate::clients::Fixture;
