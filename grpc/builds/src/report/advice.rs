@@ -27,7 +27,9 @@ const ROUND_TRIP_MS_MIN: u64 = 5;
 const COMPILATIONS_MIN: u64 = 8;
 /// Bazel's limit.
 const SHARDS_MAX: usize = 50;
-const FLAGS_PAGE: &str = "https://bazel.build/reference/command-line-reference";
+/// The parts of the build's page that have the evidence.
+const CONSOLE: &str = "#console";
+const TIMELINE: &str = "#timeline";
 const STRICT_FLAG: &str = "--incompatible_strict_action_env";
 const WORKERS_FLAG: &str = "--experimental_remote_mark_tool_inputs";
 
@@ -67,6 +69,9 @@ impl MaskedBuild {
             all.extend(self.miss_advice(&facts, calls).await);
         }
         for advice in &mut all {
+            if advice.link.starts_with('#') {
+                advice.link.insert_str(0, &self.page(""));
+            }
             if !matches!(advice.kind(), Kind::ColdBazel | Kind::DiscardedAnalysis) {
                 advice.saved_ms = advice.saved_ms.min(facts.evidence.after_analysis_ms);
             }
@@ -118,7 +123,7 @@ impl MaskedBuild {
             time(facts.evidence.lone_action_ms),
             format_count(cases.len()),
         );
-        let link = format!("{}&label={}", self.page("target"), url_encode(label));
+        let link = format!("{}&label={}", self.page("/target"), url_encode(label));
         let texts = ["Shard a long test", &text, &format!("shard_count = {count},"), &link];
         Some(advice(Kind::Shards, saved_ms.min(facts.evidence.lone_action_ms), texts))
     }
@@ -162,7 +167,7 @@ impl MaskedBuild {
 
     fn page(&self, name: &str) -> String {
         let (id, instance) = (url_encode(&self.name.id), url_encode(self.name.instance_name()));
-        format!("/build/{id}/{name}?instance={instance}")
+        format!("/build/{id}{name}?instance={instance}")
     }
 }
 
@@ -235,17 +240,19 @@ impl Facts {
                 _ => return None,
             };
             let text = format!("Bazel started a new server, and loaded everything again. {cause}");
-            let link = "https://bazel.build/run/client-server";
             let saved_ms = start_ms + fetch_ms + analysis_ms;
-            return Some(advice(Kind::ColdBazel, saved_ms, ["Keep Bazel warm", &text, line, link]));
+            return Some(advice(
+                Kind::ColdBazel,
+                saved_ms,
+                ["Keep Bazel warm", &text, line, TIMELINE],
+            ));
         }
         let text = format!(
             "Bazel discarded its analysis: {discarded_analysis}. Use the same options in all \
              commands. With this line, Bazel refuses a change."
         );
-        let link = "https://bazel.build/advanced/performance/iteration-speed";
         let texts =
-            ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", link];
+            ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
         (!discarded_analysis.is_empty())
             .then(|| advice(Kind::DiscardedAnalysis, analysis_ms, texts))
     }
@@ -261,7 +268,7 @@ impl Facts {
             format_count(self.slots),
         );
         let line = format!("build --jobs={}", JOBS_MIN.max(self.slots));
-        let texts = ["Run more jobs", &text, &line, &format!("{FLAGS_PAGE}#flag--jobs")];
+        let texts = ["Run more jobs", &text, &line, TIMELINE];
         Some(advice(Kind::Jobs, job_limit_ms.min(self.saved_ms_max(self.slots)), texts))
     }
 
@@ -289,11 +296,7 @@ impl Facts {
         );
         let line = "build --noexperimental_throttle_remote_action_building";
         let saved_ms = self.evidence.throttle_ms.min(self.saved_ms_max(self.slots));
-        Some(advice(
-            Kind::Throttle,
-            saved_ms,
-            ["Lift Bazel's upload limit", &text, line, FLAGS_PAGE],
-        ))
+        Some(advice(Kind::Throttle, saved_ms, ["Lift Bazel's upload limit", &text, line, TIMELINE]))
     }
 
     fn workers(&self) -> Option<Advice> {
@@ -307,9 +310,8 @@ impl Facts {
             "{} compilations each started a JVM. The farm can keep compilers running.",
             format_count(jvm_compilations),
         );
-        let (line, link) =
-            (format!("build {WORKERS_FLAG}"), "https://bazel.build/remote/persistent");
-        Some(advice(Kind::Workers, saved_ms, ["Use persistent workers", &text, &line, link]))
+        let line = format!("build {WORKERS_FLAG}");
+        Some(advice(Kind::Workers, saved_ms, ["Use persistent workers", &text, &line, TIMELINE]))
     }
 }
 
