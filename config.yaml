@@ -331,7 +331,8 @@ sandbox:
   # Registries from which the node pulls other images: HOST, HOST/PATH for a path prefix, or
   # HOST=URL for a mirror.
   image_registries: []
-  # Registry credentials: Docker's config.json or podman's auth.json; empty = none.
+  # Registry credentials: Docker's config.json or podman's auth.json, which may name credential
+  # helpers; empty = none.
   image_credentials: ""
   # Disk space for pulled images and layers, which are evicted in LRU order.
   image_bytes_max: 20GiB
@@ -476,7 +477,8 @@ cluster:
   # Whether the actions of this node's clients may run on other nodes.
   offload: true
   # Pools that may have no node or worker, so that their actions wait instead of being refused.
-  # `default` is for actions that name none. Set it, and the next two, equally on all nodes.
+  # `default` is for actions that name none. Set it, and the next two, equally on all nodes. Outside
+  # of a cluster, a change needs a restart.
   pools: []
   # How long an action waits while no node that can run it is available.
   pool_wait: 10m
@@ -490,7 +492,8 @@ cluster:
   # When a write is acknowledged: async = once one replica has it; sync = once all replicas with
   # free space have it.
   write: async
-  # This node's failure domain, such as a rack. Replicas go to different zones. Empty = none.
+  # This node's failure domain, such as a rack, or file:PATH for a file with that name. Replicas go
+  # to different zones. Empty = none.
   zone: ""
   # Bandwidth with which peers fill a node that is new or has lost a disk. 0 = its capacity in 4h
   # and at least 64MiB; peers with busy cores send a quarter of that.

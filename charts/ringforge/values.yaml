@@ -91,18 +91,36 @@ storage:
 # Name of a Secret shared by all nodes, with the key `secret` (openssl rand -hex 32) and optionally
 # `keys` (openssl rand -base64 32). With it, the nodes form a cluster with a replicated cache: they
 # discover each other through the headless service, and the chart sets listen, peers, endpoint,
-# share, secret and keys in config.cluster. Empty = the chart generates a Secret if there are
-# several nodes without TLS.
+# share, secret and keys in config.cluster. Empty = the chart's Job creates NAME-cluster, for a
+# team, or for several nodes without TLS.
 clusterSecret: ""
 gossipPort: 7946
 
+# TLS, roles and invitations, as `ringforge init` sets them up. `ringforge invite`, `revoke` and
+# `renew` then work through `kubectl exec`. The chart's Job creates the CA in the Secret NAME-team,
+# and the storage nodes keep the tokens on their volumes.
+team:
+  enabled: false
+  # DNS names and addresses by which clients outside the cluster reach the nodes. Invitations
+  # contain the first. The CA can later certify only these, their subdomains and private addresses.
+  hosts: []
+
+# Keeps the replicas of each entry in different zones. Storage nodes spread over the zones, and an
+# init container reads each pod's zone from its machine, for which the chart creates a ClusterRole.
+zones:
+  enabled: false
+  label: topology.kubernetes.io/zone
+  # DoNotSchedule = a storage node waits instead of making the zones uneven. Do not choose it if the
+  # volumes of a release are already uneven.
+  whenUnsatisfiable: ScheduleAnyway
+
 # Name of a kubernetes.io/tls Secret with the nodes' certificate, mounted at /etc/ringforge-tls.
-# Also set config.tls: certificate: /etc/ringforge-tls/tls.crt, key: …/tls.key, client_ca: …/ca.crt.
-# Nodes reload a renewed Secret without a restart. Empty = none.
+# Without `team`, also set config.tls: certificate: /etc/ringforge-tls/tls.crt, key: …/tls.key,
+# client_ca: …/ca.crt. Nodes reload a renewed Secret without a restart. Empty = none.
 tlsSecret: ""
 
-# Whether all callers get full access when neither config.auth nor config.tls.client_auth: verify
-# configures authentication.
+# Whether all callers get full access when none of `team`, config.auth and config.tls.client_auth:
+# verify configures authentication.
 #   auto  = yes, but only inside the cluster: the chart refuses to create an ingress, route, node
 #           port or load balancer.
 #   true  = yes, from anywhere.
@@ -115,8 +133,8 @@ openToAll: auto
 authSecret: ""
 
 # `helm test` runs `ringforge doctor` against the nodes. If callers need a token, name a Secret that
-# has one under the key `token`. With tlsSecret, the test trusts that Secret's ca.crt, or else its
-# certificate chain, and presents the certificate if the nodes request one.
+# has one under the key `token`; `team` brings its own. With tlsSecret, the test trusts that Secret's
+# ca.crt, or else its certificate chain, and presents the certificate if the nodes request one.
 test:
   tokenSecret: ""
   # HOST:PORT, if the certificate does not name the service; empty = NAME.NAMESPACE.svc.
@@ -219,6 +237,8 @@ autoscaling:
 #   graceSeconds  How long a removed node may finish its running actions (600).
 #   replicas, autoscaling, storage
 #                 As at the top level, but not inherited. The default is one node on an emptyDir.
+#   disruptionBudget.maxUnavailable
+#                 How many of its nodes an upgrade or a drain of machines may stop at once (33%).
 #   config, image, seccomp
 #                 Override single keys of the top-level values. config.store.bytes_max is not
 #                 inherited.
@@ -235,12 +255,12 @@ terminationGracePeriodSeconds: 60
 # clients that still route to it. Needs Kubernetes 1.30.
 drainDelaySeconds: 5
 
-# How many nodes a voluntary disruption may stop concurrently.
+# How many storage nodes a drain of machines may stop at once. An upgrade restarts one at a time.
 disruptionBudget:
   maxUnavailable: 1
 
 serviceAccount:
-  # Empty = the release's full name. The account has no permissions; a node never calls the API.
+  # Empty = the release's full name. A node never calls the Kubernetes API.
   name: ""
   annotations: {}
 
@@ -261,12 +281,12 @@ podLabels: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}
-# Empty = nodes are spread evenly across machines.
+# Empty = nodes are spread evenly across machines, and with `zones` across those.
 topologySpreadConstraints: []
 priorityClassName: ""
 runtimeClassName: ""
 
-# The node's configuration.
+# The node's configuration. Live settings (docs/reference/configuration.md) apply without a restart.
 config:
   # The gRPC listener and request limits.
   server:
@@ -575,7 +595,8 @@ config:
     # Registries from which the node pulls other images: HOST, HOST/PATH for a path prefix, or
     # HOST=URL for a mirror.
     image_registries: []
-    # Registry credentials: Docker's config.json or podman's auth.json; empty = none.
+    # Registry credentials: Docker's config.json or podman's auth.json, which may name credential
+    # helpers; empty = none.
     image_credentials: ""
     # Disk space for pulled images and layers, which are evicted in LRU order.
     image_bytes_max: 20GiB
@@ -720,7 +741,8 @@ config:
     # Whether the actions of this node's clients may run on other nodes.
     offload: true
     # Pools that may have no node or worker, so that their actions wait instead of being refused.
-    # `default` is for actions that name none. Set it, and the next two, equally on all nodes.
+    # `default` is for actions that name none. Set it, and the next two, equally on all nodes. Outside
+    # of a cluster, a change needs a restart.
     pools: []
     # How long an action waits while no node that can run it is available.
     pool_wait: 10m
@@ -734,7 +756,8 @@ config:
     # When a write is acknowledged: async = once one replica has it; sync = once all replicas with
     # free space have it.
     write: async
-    # This node's failure domain, such as a rack. Replicas go to different zones. Empty = none.
+    # This node's failure domain, such as a rack, or file:PATH for a file with that name. Replicas go
+    # to different zones. Empty = none.
     zone: ""
     # Bandwidth with which peers fill a node that is new or has lost a disk. 0 = its capacity in 4h
     # and at least 64MiB; peers with busy cores send a quarter of that.

@@ -7,7 +7,7 @@ use ringforge_tests::{
     repository_path, until,
 };
 use serde_json::Value;
-use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
+use std::{collections::BTreeSet, fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 use tempfile::TempDir;
 use tonic::Code;
 
@@ -76,7 +76,9 @@ fn live_keys() -> BTreeSet<String> {
 
 #[test]
 fn every_setting_that_is_documented_as_live_takes_effect() {
-    let mut fixture = Fixture::start("auth: {mode: required, grants: [anonymous * read]}\n");
+    let gossip = format!("listen: '127.0.0.1:{}'\n  secret: {}", free_port(), "s".repeat(32));
+    let auth = "auth: {mode: required, grants: [anonymous * read]}";
+    let mut fixture = Fixture::start(&format!("{auth}\ncluster:\n  {gossip}\n"));
     let table = [
         ("server.connections_max", "99"),
         ("server.batch_bytes_max", "1MiB"),
@@ -96,6 +98,7 @@ fn every_setting_that_is_documented_as_live_takes_effect() {
         ("store.lease_goal", "2h"),
         ("store.scrub_bytes_per_second", "1MiB"),
         ("cluster.peers", "[127.0.0.1:1]"),
+        ("cluster.pools", "[gpu]"),
         ("cluster.copy_bytes_per_second", "1GiB"),
         ("log.level", "debug"),
     ];
@@ -105,6 +108,7 @@ fn every_setting_that_is_documented_as_live_takes_effect() {
     for section in ["server", "auth", "store", "cluster", "log"] {
         text.push_str(&format!("{section}:\n"));
         text.push_str(if section == "auth" { "  mode: required\n" } else { "" });
+        text.extend((section == "cluster").then(|| format!("  {gossip}\n")));
         for (key, value) in table {
             if let Some(key) = key.strip_prefix(section).and_then(|key| key.strip_prefix('.')) {
                 text.push_str(&format!("  {key}: {value}\n"));
@@ -117,6 +121,9 @@ fn every_setting_that_is_documented_as_live_takes_effect() {
     }
     assert!(!log.contains("needs a restart"), "{log}");
     assert_eq!(fixture.metric("ringforge_connections_max"), 99.0);
+    until("the pool has a demand to scale on", || {
+        scrape(&fixture.node.listener("metrics")).contains("ringforge_pool_demand{pool=\"gpu\"} 0")
+    });
     assert_eq!(
         (fixture.reloads_with("applied"), fixture.metric("ringforge_config_restart_needed")),
         (1, 0.0)
@@ -269,6 +276,8 @@ fn invalid_settings_change_nothing_and_are_reported_with_their_line() {
     assert_eq!(fixture.metric("ringforge_config_restart_needed"), 2.0);
     fixture.reload("limits: {uploads_max: 7}\nserver: {grace: 3s}\n");
     assert_eq!(fixture.metric("ringforge_config_restart_needed"), 1.0);
+    let log = fixture.reload("server: {grace: 3s}\ncluster: {pools: [gpu]}\n");
+    assert_contains(&log, &["cluster.pools needs a restart"]);
     fixture.reload("server: {grace: 3s}\n");
     assert_eq!(fixture.metric("ringforge_config_restart_needed"), 0.0);
     fixture.node.signal("TERM");
@@ -296,4 +305,36 @@ fn a_node_joins_peers_that_are_added_later() {
         view["members"].as_array().unwrap().len() == 2
     });
     drop(second);
+}
+
+#[test]
+fn a_config_map_is_reloaded_without_a_signal_and_doctor_names_a_refused_one() {
+    let parent = tempfile::tempdir().unwrap();
+    let path = |name: &str| parent.path().join(name);
+    // As the kubelet does it.
+    let publish = |version: &str, text: &str| {
+        fs::create_dir(path(version)).unwrap();
+        fs::write(path(version).join("node.yaml"), first_lines("n1") + text).unwrap();
+        symlink(version, path("..data_tmp")).unwrap();
+        fs::rename(path("..data_tmp"), path("..data")).unwrap();
+    };
+    publish("..1", "");
+    symlink("..data/node.yaml", path("node.yaml")).unwrap();
+    let node = Node::start_with_config(&path("store"), &path("node.yaml"));
+    let doctor = || Command::new(binary()).args(["doctor", "--node", &node.address()]).output();
+    publish("..2", "server: {grace: soon}\n");
+    until("the node refuses the file", || node.log().contains("configuration is invalid"));
+    let refused = doctor().unwrap();
+    let text = String::from_utf8_lossy(&refused.stdout);
+    assert_contains(&text, &["n1 refused the new configuration", "server.grace"]);
+    assert!(!refused.status.success());
+    publish("..3", "server: {grace: 7s}\n");
+    until("the node applies the file", || node.log().contains("applied: server.grace"));
+    assert!(doctor().unwrap().status.success());
+}
+
+#[test]
+fn the_chart_restarts_no_pod_for_a_live_setting() {
+    let list = fs::read_to_string(repository_path("charts/ringforge/files/live-settings.txt"));
+    assert_eq!(list.unwrap().lines().map(str::to_owned).collect::<BTreeSet<_>>(), live_keys());
 }

@@ -117,6 +117,8 @@ load_images() { # BINARY
   local name
   name=ringforge:$("$1" --version | cut -d ' ' -f 2)
   ctr -n k8s.io images tag "$name" "docker.io/library/$name"
+  ctr -n k8s.io images import "$(scripts/build-image "${RINGFORGE_EARLIER_BINARY:-$1}" "$state" earlier)"
+  ctr -n k8s.io images tag ringforge:earlier docker.io/library/ringforge:earlier
 }
 
 start_node() {
@@ -139,6 +141,7 @@ imageGCHighThresholdPercent: 100
 makeIPTablesUtilChains: false
 oomScoreAdj: 0
 resolvConf: ""
+syncFrequency: 10s
 volumePluginDir: $state/volume-plugins
 END
   cat >"$state/Corefile" <<END

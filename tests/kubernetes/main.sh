@@ -28,7 +28,9 @@ trap '(($? == 0)) || report_failure' EXIT
 
 . tests/kubernetes/cgroups.sh
 . tests/kubernetes/cluster.sh
+. tests/kubernetes/bazel.sh
 . tests/kubernetes/scenarios.sh
+. tests/kubernetes/production.sh
 (($# > 0)) || set -- "${scenarios[@]}"
 step "the scenarios exist"
 for name; do [[ " ${scenarios[*]} " == *" $name "* ]] || fail "$name is none of: ${scenarios[*]}"; done

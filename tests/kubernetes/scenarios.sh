@@ -1,10 +1,11 @@
 # The scenarios of scripts/test-kubernetes. Each runs in a Kubernetes namespace of its name, with a
 # release named ringforge, and uninstalls it at the end.
 
-scenarios=(defaults volumes io-uring tls team gateway replicas executor farm stuck-upgrade build)
+scenarios=(defaults volumes io-uring tls team gateway replicas executor farm stuck-upgrade build
+  production batches zones team-upgrade)
 
 # The last commit whose chart was released.
-previous_release=dd0cacb7
+previous_release=ba114e3f
 # The default pod of this chart cannot start without a seccomp profile on the node.
 stuck_release=b26ff12a
 chart=charts/ringforge
@@ -76,11 +77,11 @@ replace_pod() {
   eventually kubectl wait --for condition=Ready "pod/$1"
 }
 
-# Installs the chart of a commit, with the image under test.
+# Installs the chart of a commit, with the image of RINGFORGE_EARLIER_BINARY.
 install_earlier_chart() { # COMMIT [ARGUMENT...]
   mkdir -p "$state/$1"
   git archive "$1" $chart | tar -x -C "$state/$1"
-  helm install ringforge "$state/$1/$chart" --set "image.tag=$("$binary" --version | cut -d ' ' -f 2)" "${@:2}"
+  helm install ringforge "$state/$1/$chart" --set image.tag=earlier "${@:2}"
 }
 
 scenario_defaults() {
@@ -178,26 +179,33 @@ scenario_tls() {
 
 # Runs ringforge in the directory of a person, with that person's login.
 as_person() { # NAME ARGUMENT...
-  mkdir -p "$state/$1"
-  env --chdir "$state/$1" -u XDG_CONFIG_HOME HOME="$state/$1" "$binary" "${@:2}"
+  local home=$state/$namespace/$1
+  mkdir -p "$home"
+  env --chdir "$home" -u XDG_CONFIG_HOME HOME="$home" "$binary" "${@:2}"
 }
 
 apply_tokens() {
-  kubectl create secret generic ringforge-auth --from-file "$state/admin/ringforge-config/tokens" \
+  kubectl create secret generic ringforge-auth --from-file "$state/$namespace/admin/ringforge-config/tokens" \
     --dry-run=client -o yaml | kubectl apply -f -
 }
 
 is_refused() { grep -i 'token' <<<"$(! as_person "$1" status 2>&1)"; } # NAME
 
-scenario_team() {
-  local files=$state/admin/ringforge-config admin alice
-  step "team: with the files of ringforge init, an invited person logs in and finds the pages"
+# Stores the files of `ringforge init` as Secrets. Sets `files`, and the invitations `admin` and `alice`.
+create_own_secrets() {
+  files=$state/$namespace/admin/ringforge-config
   admin=$(as_person admin init --host "$(service)" --host "ringforge.$namespace.svc" \
     --host "*.ringforge-nodes.$namespace.svc" --host "*.ringforge-executors.$namespace.svc")
   alice=$(as_person admin invite alice)
   kubectl create secret generic ringforge-tls --from-file "tls.crt=$files/node.pem" \
     --from-file "tls.key=$files/node.key" --from-file "ca.crt=$files/ca.pem"
   apply_tokens
+}
+
+scenario_team() {
+  local files admin alice
+  step "team: with the files of ringforge init, an invited person logs in and finds the pages"
+  create_own_secrets
   install_release "${small[@]}" "${no_drain_delay[@]}" --set storage.kind=emptyDir
   upgrade_release --reuse-values --values "$chart/ci/invitations-values.yaml"
   eventually service_accepts
@@ -394,30 +402,6 @@ scenario_stuck_upgrade() {
   uninstall_release
 }
 
-# Bazel depends on these modules. Empty ones are enough, and nothing is downloaded.
-create_workspace() { # DIRECTORY
-  local module
-  cp -r tests/kubernetes/workspace "$1"
-  touch "$1/MODULE.bazel"
-  for module in apple_support buildozer platforms protobuf rules_{cc,java,license,python,shell} zlib; do
-    mkdir -p "$1/modules/$module"
-    echo "module(name = '$module')" >"$1/modules/$module/MODULE.bazel"
-    echo "common --override_module=$module=%workspace%/modules/$module" >>"$1/.bazelrc"
-  done
-  mkdir "$1/modules/platforms/host"
-  echo "platform(name = 'host', visibility = ['//visibility:public'])" >"$1/modules/platforms/host/BUILD"
-  echo 'HOST_CONSTRAINTS = []' >"$1/modules/platforms/host/constraints.bzl"
-  echo modules >"$1/.bazelignore"
-}
-
-# The number of links that the build's chains have reached.
-build_progress() { find "$state/bazel" -name '*.seconds' -type f 2>/dev/null | wc -l; }
-
-build_has_passed() { # PROGRESS
-  kill -0 "$bazel" || fail "Bazel has ended: $(tail -n 15 "$state/logs/bazel.log")"
-  (($(build_progress) > $1))
-}
-
 # The node that Bazel is connected to through the Service.
 pod_of_bazel() {
   local pod
@@ -429,35 +413,24 @@ pod_of_bazel() {
 }
 
 scenario_build() {
-  local workspace=$state/workspace bazel pod name
+  local pod
   local values=("${small[@]}" "${executor[@]}" --set replicas=3 --set config.execution.slots=3)
   step "three executors of the chart of $previous_release serve a Bazel build through the Service"
   for number in 0 1 2; do create_volume data-ringforge-$number 20Gi; done
   install_earlier_chart $previous_release --wait --timeout 5m "${values[@]}"
   eventually service_accepts
-  create_workspace "$workspace"
-  echo 6 >"$state/seconds"
-  (cd "$workspace" && exec "$HOME/.local/share/ringforge/bazel-9/bin/bazel" --nohome_rc --nosystem_rc \
-    --output_user_root "$state/bazel" build //:all --define "seconds_file=$state/seconds" \
-    --remote_executor "grpc://$(service):8980" \
-    --remote_default_exec_properties "container-image=$action_image") >"$state/logs/bazel.log" 2>&1 &
-  bazel=$!
-  eventually build_has_passed 3
+  start_build anyone --remote_executor "grpc://$(service):8980"
   step "helm upgrade to this chart replaces all three pods during the build"
   upgrade_release "${values[@]}"
   expect "$(kubectl get pods -o 'jsonpath={.items[*].metadata.labels.controller-revision-hash}' | xargs -n 1 | sort -u)" \
     "$(kubectl get statefulset ringforge -o 'jsonpath={.status.updateRevision}')"
-  eventually build_has_passed "$(build_progress)"
+  build_goes_on
   step "the pod that Bazel is connected to is deleted during the build"
   pod=$(eventually pod_of_bazel)
   replace_pod "$pod"
-  eventually build_has_passed "$(build_progress)"
+  build_goes_on
   step "the build succeeds, with every action executed remotely and every output correct"
-  echo 0 >"$state/seconds.new"
-  mv "$state/seconds.new" "$state/seconds"
-  wait "$bazel" || fail "Bazel failed: $(tail -n 15 "$state/logs/bazel.log")"
-  grep 'processes:' "$state/logs/bazel.log"
-  for name in a b c; do diff <(seq -f "$name-%g.txt" 0 59) "$workspace/bazel-bin/$name-59.txt"; done
+  finish_build
   step "helm uninstall removes the executors"
   uninstall_release
 }

@@ -1,6 +1,6 @@
 {{- /* Groups of nodes. The top-level values describe the storage group, and each entry of
 executorGroups an executor group. Templates see an executor group as a context like the root's, with
-the group's effective values in .Values and its name in .Group. */ -}}
+the group's effective values in .Values, its name in .Group, and the root in .Root. */ -}}
 
 {{- /* Renders a template, given as (list ROOT NAME), for the storage group and each executor group. */ -}}
 {{- define "ringforge.eachGroup" -}}
@@ -8,7 +8,7 @@ the group's effective values in .Values and its name in .Group. */ -}}
 {{- $template := index . 1 -}}
 {{- include $template $root -}}
 {{- range $name, $group := $root.Values.executorGroups -}}
-{{- $context := dict "Group" $name "Values" (deepCopy $root.Values) "Release" $root.Release "Chart" $root.Chart "Capabilities" $root.Capabilities "Files" $root.Files -}}
+{{- $context := dict "Root" $root "Group" $name "Values" (deepCopy $root.Values) "Release" $root.Release "Chart" $root.Chart "Capabilities" $root.Capabilities "Files" $root.Files -}}
 {{- include "ringforge.applyGroup" (list $context.Values $name ($group | default dict)) -}}
 {{- with include $template $context }}
 ---
@@ -31,6 +31,7 @@ the group's effective values in .Values and its name in .Group. */ -}}
 
 {{- /* An executor does not inherit the number, disks and pools of the storage nodes. */ -}}
 {{- $_ := set $values "replicas" 1 -}}
+{{- $_ := set $values "disruptionBudget" (dict "maxUnavailable" "33%") -}}
 {{- $_ := set $values "autoscaling" (dict "enabled" false "minReplicas" 1 "maxReplicas" 8 "keda" ($values.autoscaling.keda | default dict)) -}}
 {{- $_ := set $values "storage" (merge (dict "kind" "emptyDir" "path" (printf "%s-%s" $values.storage.path $name)) (pick $values.storage "directory" "retention")) -}}
 {{- $_ := set $values "access" (ternary "auto" $values.access (eq $values.access "cache")) -}}
@@ -42,7 +43,7 @@ the group's effective values in .Values and its name in .Group. */ -}}
 {{- $_ := set $config.execution "platform" $platform -}}
 
 {{- range $key, $value := omit $group "config" "pool" "poolOnly" "graceSeconds" -}}
-{{- if has $key (list "autoscaling" "image" "seccomp" "storage") -}}
+{{- if has $key (list "autoscaling" "disruptionBudget" "image" "seccomp" "storage") -}}
 {{- range $inner, $setting := $value }}{{ $_ := set (get $values $key) $inner $setting }}{{ end -}}
 {{- else -}}
 {{- $_ := set $values $key $value -}}

@@ -15,14 +15,18 @@
 {{- printf "%s-nodes" (include "ringforge.fullname" .) -}}
 {{- end -}}
 
-{{- /* The cluster secret; empty = no cluster. If the values name none, the chart generates one, except
-with TLS, where the certificate must also name the nodes. */ -}}
+{{- /* The cluster secret; empty = no cluster. If the values name none, the chart's Job creates one,
+except for TLS without `team`, where the certificate may not name the nodes. */ -}}
 {{- define "ringforge.clusterSecret" -}}
 {{- if .Values.clusterSecret -}}
 {{- .Values.clusterSecret -}}
-{{- else if and (include "ringforge.hasSeveralNodes" .) (not .Values.config.cluster.listen) (not .Values.config.tls.certificate) -}}
+{{- else if or (.Values.team).enabled (and (include "ringforge.hasSeveralNodes" .) (not .Values.config.cluster.listen) (not .Values.config.tls.certificate)) -}}
 {{- printf "%s-cluster" (include "ringforge.fullname" .) -}}
 {{- end -}}
+{{- end -}}
+
+{{- define "ringforge.hasTls" -}}
+{{- if or .Values.config.tls.certificate (.Values.team).enabled }}yes{{ end -}}
 {{- end -}}
 
 {{- define "ringforge.hasSeveralNodes" -}}
@@ -55,14 +59,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version }}
 
 {{- /* The scheme of the nodes' addresses. */ -}}
 {{- define "ringforge.scheme" -}}
-{{- if .Values.config.tls.certificate }}grpcs{{ else }}grpc{{ end -}}
+{{- if include "ringforge.hasTls" . }}grpcs{{ else }}grpc{{ end -}}
 {{- end -}}
 
 {{- /* `open` if no value configures authentication, so that every caller has full access. Exposing
 such nodes outside the cluster requires an explicit openToAll. */ -}}
 {{- define "ringforge.isOpen" -}}
 {{- with .Values.config.auth -}}
-{{- if and (ne (toString $.Values.openToAll) "false") (eq .mode "auto") (not (or .grants .tokens .htpasswd .jwks)) (ne $.Values.config.tls.client_auth "verify") }}open{{ end -}}
+{{- if and (ne (toString $.Values.openToAll) "false") (eq .mode "auto") (not (or ($.Values.team).enabled .grants .tokens .htpasswd .jwks)) (ne $.Values.config.tls.client_auth "verify") }}open{{ end -}}
 {{- end -}}
 {{- end -}}
 
@@ -109,5 +113,5 @@ ringforge/seccomp.json
 {{- /* The Gateway API defines kubernetes.io/h2c for HTTP/2 without TLS. Traefik accepts only that
 and https for a GRPCRoute. */ -}}
 {{- define "ringforge.appProtocol" -}}
-{{- .Values.service.appProtocol | default (ternary "kubernetes.io/h2c" "https" (empty .Values.config.tls.certificate)) -}}
+{{- .Values.service.appProtocol | default (ternary "kubernetes.io/h2c" "https" (empty (include "ringforge.hasTls" .))) -}}
 {{- end -}}

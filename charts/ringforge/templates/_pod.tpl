@@ -10,7 +10,7 @@
 {{- end -}}
 {{- $entrance := include "ringforge.entrance" . -}}
 {{- if and $entrance (include "ringforge.isOpen" .) (ne (toString .Values.openToAll) "true") -}}
-{{- fail (printf "%s exposes the nodes outside the cluster, but no value defines who may use the nodes: set config.auth (with authSecret) or config.tls.client_auth: verify, or set openToAll: true to give every caller full access" $entrance) -}}
+{{- fail (printf "%s exposes the nodes outside the cluster, but no value defines who may use the nodes: set team.enabled, config.auth (with authSecret) or config.tls.client_auth: verify, or set openToAll: true to give every caller full access" $entrance) -}}
 {{- end -}}
 {{- range .Values.storage.disks -}}
 {{- if or $.Values.storage.existingClaim (eq $.Values.storage.kind "emptyDir") (ne (empty .path) (eq $.Values.storage.kind "claim")) -}}
@@ -60,6 +60,16 @@
 {{- fail (printf "executorGroups.%s would share its name with another object of the chart: rename it" .Group) -}}
 {{- end -}}
 {{- end -}}
+{{- if (.Values.team).enabled -}}
+{{- if or .Values.config.cluster.listen (and .Values.autoscaling.enabled (not .Group)) -}}
+{{- fail "team.enabled keeps the tokens on a fixed number of storage nodes: leave config.cluster.listen empty, and scale executorGroups instead" -}}
+{{- end -}}
+{{- if eq .Values.config.auth.mode "none" -}}
+{{- fail "team.enabled contradicts config.auth.mode: none, which gives every caller full access" -}}
+{{- end -}}
+{{- else if (.Values.team).hosts -}}
+{{- fail "team.hosts has no effect without team.enabled: true" -}}
+{{- end -}}
 {{- if and .Values.clusterSecret .Values.config.cluster.listen -}}
 {{- fail "clusterSecret sets config.cluster.listen: leave that empty" -}}
 {{- end -}}
@@ -79,6 +89,16 @@
 {{- end -}}
 {{- end -}}
 
+{{- /* The whole CPUs that a kubelet with the static policy gives the node; empty = none. */ -}}
+{{- define "ringforge.guaranteedCpus" -}}
+{{- $resources := include "ringforge.resources" . | fromYaml -}}
+{{- $limits := $resources.limits | default dict -}}
+{{- $requests := merge dict ($resources.requests | default dict) $limits -}}
+{{- if and $limits.memory (eq (toString $requests.cpu) (toString $limits.cpu)) (eq (toString $requests.memory) (toString $limits.memory)) -}}
+{{- regexFind "^[1-9][0-9]*$" (toString $limits.cpu | trimSuffix "000m") -}}
+{{- end -}}
+{{- end -}}
+
 {{- /* Probes use HTTP, unless the metrics port is disabled or requires a client certificate. They then
 use gRPC, or a TCP check if the node uses TLS, which Kubernetes' gRPC probe does not support. */ -}}
 {{- define "ringforge.probe" -}}
@@ -90,7 +110,7 @@ httpGet:
   {{- if eq $root.Values.config.metrics.tls "server" }}
   scheme: HTTPS
   {{- end }}
-{{- else if $root.Values.config.tls.certificate -}}
+{{- else if include "ringforge.hasTls" $root -}}
 tcpSocket:
   port: grpc
 {{- else -}}
@@ -103,6 +123,11 @@ grpc:
 {{- define "ringforge.env" -}}
 - name: TMPDIR
   value: /run/ringforge
+# Lets the node tell `helm test` whether it has exclusive CPUs.
+- {name: POD_GUARANTEED_CPUS, value: "{{ include "ringforge.guaranteedCpus" . | default 0 }}"}
+{{- if include "ringforge.readsZone" . }}
+- {name: RINGFORGE__CLUSTER__ZONE, value: "file:/run/ringforge/zone"}
+{{- end }}
 {{- if .Values.metrics.enabled }}
 - name: RINGFORGE__METRICS__LISTEN
   value: "{{ .Values.listenAddress }}:{{ .Values.metrics.port }}"
@@ -119,7 +144,7 @@ grpc:
   value: "{{ if contains "[" .Values.listenAddress }}[$(POD_IP)]{{ else }}$(POD_IP){{ end }}:{{ .Values.gossipPort }}"
 - name: RINGFORGE__CLUSTER__PEERS
   value: "{{ include "ringforge.nodes" . }}.{{ .Release.Namespace }}.svc:{{ .Values.gossipPort }}"
-{{- if .Values.config.tls.certificate }}
+{{- if include "ringforge.hasTls" . }}
 # A DNS name, since certificates are issued for names.
 - name: RINGFORGE__CLUSTER__ENDPOINT
   value: "$(POD_NAME).{{ include "ringforge.groupService" . }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}"
@@ -198,4 +223,15 @@ allowPrivilegeEscalation: false
 capabilities:
   drop: [ALL]
 {{- end }}
+{{- end -}}
+
+{{- /* For the containers that are no node and need no volume of one. */ -}}
+{{- define "ringforge.clientSecurityContext" -}}
+runAsNonRoot: true
+runAsUser: 65532
+runAsGroup: 65532
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities: {drop: [ALL]}
+seccompProfile: {type: RuntimeDefault}
 {{- end -}}

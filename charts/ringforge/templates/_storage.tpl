@@ -48,8 +48,8 @@ claim decides. */ -}}
 {{- end -}}
 
 {{- /* The node's config.yaml: the values in `config`, with limits for the volume in place of those
-defaults that assume a whole disk, the further disks, and the pools of all groups. README.md has the
-shares. */ -}}
+defaults that assume a whole disk, the further disks, the pools of all groups, and the team's files.
+README.md has the shares. */ -}}
 {{- define "ringforge.config" -}}
 {{- $config := deepCopy .Values.config -}}
 {{- $volume := include "ringforge.volumeMebibytes" . | int64 -}}
@@ -89,5 +89,6 @@ shares. */ -}}
 {{- $pool := dig "pool" "" ($group | default dict) | default $name -}}
 {{- $_ := set $config.cluster "pools" (append ($config.cluster.pools | default list) $pool | uniq) -}}
 {{- end -}}
+{{- if (.Values.team).enabled }}{{ include "ringforge.applyTeam" (list . $config) }}{{ end -}}
 {{- toYaml $config -}}
 {{- end -}}

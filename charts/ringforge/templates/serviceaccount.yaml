@@ -1,4 +1,4 @@
-# An account without permissions: a node never calls the Kubernetes API.
+# The nodes' account. Only the init container that reads the zone gets its token.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -11,3 +11,25 @@ metadata:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false
+{{- if (.Values.zones).enabled }}
+{{- $name := printf "%s:%s:zones" .Release.Namespace (include "ringforge.fullname" .) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ $name | quote }}
+  labels:
+    {{- include "ringforge.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ $name | quote }}
+  labels:
+    {{- include "ringforge.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ $name | quote }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ include "ringforge.serviceAccountName" . | quote }}, namespace: {{ .Release.Namespace | quote }}}
+{{- end }}

@@ -1,4 +1,4 @@
-# The nodes of each group, one pod each. A new configuration restarts them one by one.
+# The nodes of each group, one pod each.
 {{- define "ringforge.statefulSet" }}
 {{- include "ringforge.checkValues" . }}
 {{- $access := include "ringforge.access" . }}
@@ -32,8 +32,8 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       annotations:
-        # Restarts the pods after a change: some settings apply only at startup.
-        checksum/config: {{ include "ringforge.config" . | sha256sum }}
+        # Restarts the pods after a change of these. Nodes reload the others.
+        checksum/config: {{ include "ringforge.startupConfig" . | sha256sum }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -62,9 +62,9 @@ spec:
       {{- with .Values.runtimeClassName }}
       runtimeClassName: {{ . }}
       {{- end }}
-      {{- with .Values.initContainers }}
+      {{- with include "ringforge.initContainers" . | trim }}
       initContainers:
-        {{- toYaml . | nindent 8 }}
+        {{- . | nindent 8 }}
       {{- end }}
       containers:
         - name: ringforge
@@ -164,6 +164,9 @@ spec:
         - name: scratch
           emptyDir:
             sizeLimit: 256Mi
+        {{- with include "ringforge.initVolumes" . | trim }}
+        {{- . | nindent 8 }}
+        {{- end }}
         {{- with .Values.tlsSecret }}
         - name: tls
           secret:
@@ -226,6 +229,15 @@ spec:
         {{- if .Values.topologySpreadConstraints }}
         {{- toYaml .Values.topologySpreadConstraints | nindent 8 }}
         {{- else }}
+        {{- if and (.Values.zones).enabled (not .Group) }}
+        - maxSkew: 1
+          topologyKey: {{ include "ringforge.zoneLabel" . }}
+          whenUnsatisfiable: {{ .Values.zones.whenUnsatisfiable | default "ScheduleAnyway" }}
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels:
+              {{- include "ringforge.selector" . | nindent 14 }}
+        {{- end }}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway

@@ -1,5 +1,8 @@
 # `helm test NAME`: a pod that runs `ringforge doctor` against the nodes.
-{{- $tls := .Values.config.tls }}
+{{- $tls := (include "ringforge.config" . | fromYaml).tls }}
+{{- $team := ternary (printf "%s-team" (include "ringforge.fullname" .)) "" ((.Values.team).enabled | default false) }}
+{{- $tokenSecret := .Values.test.tokenSecret | default $team }}
+{{- $hasTeamCa := and $team (not (include "ringforge.hasOwnCertificate" .)) }}
 {{- /* The pod trusts client_ca or ca.crt of the nodes' secret, or else their certificate's chain. */}}
 {{- $authority := "/etc/ringforge-tls/ca.crt" }}
 {{- if .Values.tlsSecret }}
@@ -39,8 +42,11 @@ spec:
       args:
         - doctor
         - --node={{ include "ringforge.scheme" . }}://{{ .Values.test.address | default $service }}
-        {{- if .Values.test.tokenSecret }}
+        {{- if $tokenSecret }}
         - --token-file=/etc/ringforge-test/token
+        {{- end }}
+        {{- if $hasTeamCa }}
+        - --ca=/etc/ringforge-tls/ca.pem
         {{- end }}
         {{- if and .Values.tlsSecret $tls.certificate }}
         - --ca={{ $authority }}
@@ -54,30 +60,25 @@ spec:
         requests: {cpu: 100m, memory: 64Mi}
         limits: {cpu: "1", memory: 128Mi}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        allowPrivilegeEscalation: false
-        readOnlyRootFilesystem: true
-        capabilities: {drop: [ALL]}
-        seccompProfile: {type: RuntimeDefault}
-      {{- if or .Values.tlsSecret .Values.test.tokenSecret }}
+        {{- include "ringforge.clientSecurityContext" . | nindent 8 }}
+      {{- if or .Values.tlsSecret $tokenSecret }}
       volumeMounts:
-        {{- if .Values.tlsSecret }}
+        {{- if or .Values.tlsSecret $hasTeamCa }}
         - {name: tls, mountPath: /etc/ringforge-tls, readOnly: true}
         {{- end }}
-        {{- if .Values.test.tokenSecret }}
+        {{- if $tokenSecret }}
         - {name: token, mountPath: /etc/ringforge-test, readOnly: true}
         {{- end }}
-      {{- end }}
-  {{- if or .Values.tlsSecret .Values.test.tokenSecret }}
   volumes:
-    {{- with .Values.tlsSecret }}
+    {{- if $hasTeamCa }}
     - name: tls
-      secret: {secretName: {{ . }}, defaultMode: 0440}
+      secret: {secretName: {{ $team }}, items: [{key: ca.pem, path: ca.pem}]}
+    {{- else if .Values.tlsSecret }}
+    - name: tls
+      secret: {secretName: {{ .Values.tlsSecret }}, defaultMode: 0440}
     {{- end }}
-    {{- with .Values.test.tokenSecret }}
+    {{- with $tokenSecret }}
     - name: token
-      secret: {secretName: {{ . }}, defaultMode: 0440}
+      secret: {secretName: {{ . }}, items: [{key: token, path: token}], defaultMode: 0440}
     {{- end }}
   {{- end }}

@@ -185,6 +185,12 @@ impl Executions {
         self.query(move |queue| queue.set_paused(is_paused)).await
     }
 
+    /// Applies a change of `cluster.pools`.
+    pub async fn set_pools(&self, pools: Vec<String>) {
+        // An error means that the node stops.
+        drop(self.query(move |queue| queue.set_pools(pools)).await);
+    }
+
     /// Follows an operation by its name.
     pub async fn watch_operation(&self, name: &str) -> Result<OperationWatch, ExecError> {
         let wanted = name.to_owned();

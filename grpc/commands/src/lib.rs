@@ -9,6 +9,7 @@ mod decommission;
 mod delete;
 mod doctor;
 mod drain;
+mod kubernetes;
 mod recall;
 mod store;
 mod team;
@@ -25,6 +26,7 @@ use crate::{
     delete::DeleteArguments,
     doctor::DoctorArguments,
     drain::DrainArguments,
+    kubernetes::KubernetesCommand,
     recall::RecallArguments,
     store::StoreArguments,
     team::{
@@ -117,6 +119,9 @@ pub(crate) enum Command {
     Completions(CompletionsArguments),
     /// Print the manual page, or write one per command
     Man(ManArguments),
+    /// Steps of the Helm chart
+    #[command(subcommand, hide = true)]
+    Kubernetes(KubernetesCommand),
 }
 
 /// Reads the command line and runs the command that it names. `version` includes the commit.
@@ -157,6 +162,7 @@ fn run(cli: Cli, version: &'static str) -> anyhow::Result<ExitCode> {
         Command::Store(arguments) => return store::run(arguments),
         Command::Config(command) => configuration::run(command)?,
         Command::Completions(arguments) => completions_man::print_completions(&arguments, version),
+        Command::Kubernetes(command) => command.run()?,
         Command::Man(arguments) => completions_man::write_manual(arguments, version)?,
     }
     Ok(ExitCode::SUCCESS)

@@ -220,7 +220,7 @@ impl NodeSettings {
             ("backing", self.backing.validate()),
             ("assets", self.assets.validate()),
             ("builds", self.builds.validate()),
-            ("cluster", self.cluster.validate()),
+            ("cluster", self.cluster.read_zone().and_then(|()| self.cluster.validate())),
             ("metrics", self.metrics.validate(self.tls.as_ref(), self.requires_known_callers())),
         ] {
             result.map_err(|error| error.in_section(section))?;

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// The settings that a reload applies; all others need a restart.
-pub(crate) const LIVE_SETTINGS: [&str; 20] = [
+pub(crate) const LIVE_SETTINGS: [&str; 21] = [
     "server.connections_max",
     "server.batch_bytes_max",
     "server.find_missing_digests_max",
@@ -30,6 +30,7 @@ pub(crate) const LIVE_SETTINGS: [&str; 20] = [
     "store.lease_goal",
     "store.scrub_bytes_per_second",
     "cluster.peers",
+    "cluster.pools",
     "cluster.copy_bytes_per_second",
     "log.level",
 ];
@@ -45,16 +46,17 @@ pub struct SettingDifference {
     values: (String, String),
     /// Where the second value comes from.
     origin: SettingOrigin,
-}
-
-impl SettingDifference {
     /// Whether it takes effect without a restart.
-    pub fn is_live(&self) -> bool {
-        LIVE_SETTINGS.contains(&self.key.as_str())
-    }
+    pub is_live: bool,
 }
 
 impl NodeSettings {
+    /// Whether a node with these settings can change this one. Outside of a cluster, the pools
+    /// decide whether it has a queue.
+    fn is_live(&self, key: &str) -> bool {
+        LIVE_SETTINGS.contains(&key) && (key != "cluster.pools" || self.cluster.listen.is_some())
+    }
+
     /// The settings with different values in `other`, in the order of `config.yaml`. 64MiB and
     /// 65536KiB are equal.
     pub fn differences(&self, other: &Self) -> Vec<SettingDifference> {
@@ -70,6 +72,7 @@ impl NodeSettings {
                     let values =
                         (display_value(&key, &entry.value), display_value(&key, &other.value));
                     differences.push(SettingDifference {
+                        is_live: self.is_live(&key),
                         key,
                         values,
                         origin: other.origin.clone(),
@@ -86,7 +89,7 @@ impl NodeSettings {
     /// A rule between a live setting and one that needs a restart is broken.
     pub fn with_live_settings_of(&self, other: &Self) -> Result<Self, SettingsError> {
         let mut tree = self.tree.clone();
-        for key in LIVE_SETTINGS {
+        for key in LIVE_SETTINGS.into_iter().filter(|key| self.is_live(key)) {
             if let (Some(entry), Some(new)) = (tree.entry_mut(key), other.tree.entry(key)) {
                 *entry = SettingEntry::clone(new);
             }

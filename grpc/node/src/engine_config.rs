@@ -298,7 +298,9 @@ pub(crate) fn live_request_limits(server: &ServerSettings) -> ReloadableRequestL
 pub(crate) fn cluster_seeds(settings: &NodeSettings) -> anyhow::Result<Vec<Seed>> {
     let shared = SharedFile::find(&settings.auth).map(|file| file.read()).transpose()?;
     let joined = shared.iter().flat_map(SharedState::machines).filter(|(_, it)| it.holds_replicas);
-    let joined = joined.map(|(_, machine)| machine.gossip.to_string());
+    // The address of a pod is unknown until it has started.
+    let joined = joined.map(|(_, machine)| machine.gossip).filter(|it| !it.ip().is_unspecified());
+    let joined = joined.map(|address| address.to_string());
     let seeds = settings
         .cluster
         .peers

@@ -26,6 +26,7 @@ mod listeners;
 mod log;
 mod memory_budget;
 mod node_files;
+mod pod;
 mod queue;
 mod readiness;
 mod recovery;
@@ -75,7 +76,7 @@ use fetch::assets::Downloads;
 use futures_util::future::{FutureExt, LocalBoxFuture, OptionFuture};
 use net::{
     auth::Authenticator,
-    tls::{CertificateReload, Tls},
+    tls::{CertificateReload, Tls, file_changes::FileWatcher},
     traces::Traces,
     transport::{ConnectionBalancer, page_gateway::PageGateway},
 };
@@ -118,6 +119,7 @@ pub fn serve(arguments: SettingsArguments, version: &'static str) -> anyhow::Res
     // With huge pages each data core would take 13 MiB more, threads in different NUMA nodes would
     // share pages, and a page fault could stall a core for milliseconds. The node works either way.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
+    let config_watcher = reload::watch_config_map(&arguments);
     let loaded = arguments.clone().load();
     let log_settings = match &loaded {
         Ok(settings) => settings.log,
@@ -125,7 +127,8 @@ pub fn serve(arguments: SettingsArguments, version: &'static str) -> anyhow::Res
     };
     let log = log::start_log(log_settings);
     let settings = loaded.map_err(anyhow::Error::from);
-    match settings.and_then(|settings| serve_with(arguments, settings, log, version)) {
+    let serve = |settings| serve_with(arguments, config_watcher, settings, log, version);
+    match settings.and_then(serve) {
         Err(error) if log_settings.format != LogFormat::Text => {
             // One event is one line.
             format!("{error:#}").lines().for_each(|error| tracing::error!("{error}"));
@@ -138,6 +141,7 @@ pub fn serve(arguments: SettingsArguments, version: &'static str) -> anyhow::Res
 #[expect(clippy::too_many_lines, reason = "the steps of a start, in their order")]
 fn serve_with(
     arguments: SettingsArguments,
+    watcher: FileWatcher,
     settings: NodeSettings,
     log: LogControl,
     version: &'static str,
@@ -225,7 +229,7 @@ fn serve_with(
     ];
     let node = PreparedNode {
         settings,
-        reload_sources: ReloadSources { settings: arguments, log, hangup_signal },
+        reload_sources: ReloadSources { settings: arguments, watcher, log, hangup_signal },
         tls,
         authenticator,
         background_tasks,
@@ -290,6 +294,7 @@ impl PreparedNode {
         let opened_upstream = upstream.open_upstream(&settings, &store_context)?;
         let backlog = opened_upstream.as_ref().map(OpenedUpstream::backlog);
         let mut cache = upstream.add_chunks(cache, &settings, &store_context)?;
+        let pod = pod::pod_facts(self.io_backend, &self.execution, &placement).map(Arc::new);
         let (sandboxes, offers, cache_only_reason) = match self.execution {
             Execution::Available(parts) => (Some(parts.0), parts.1, String::new()),
             Execution::Unavailable(reason) => (None, ActionOffers::default(), reason),
@@ -361,6 +366,8 @@ impl PreparedNode {
             joined: JoinedNode::new(&settings, &self.authenticator),
             authenticator: self.authenticator,
             settings: watch::Sender::new(settings.clone()),
+            reload_error: watch::Sender::default(),
+            pod,
             store_settings: store_context.live_settings.clone(),
             peering,
             lookups: request_metrics.lookups.on_core(0),

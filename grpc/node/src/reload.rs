@@ -1,5 +1,5 @@
-//! Reloads the configuration on SIGHUP and applies the settings that may change while the node
-//! runs; `live.rs` lists them:
+//! Reloads the configuration on SIGHUP, or when Kubernetes replaces the file, and applies the
+//! settings that may change while the node runs; `live.rs` lists them:
 //!
 //! 1. Read and validate all sources again.
 //! 2. Combine the live settings of the new ones with the rest of the current ones, and validate the
@@ -13,15 +13,24 @@ use base::settings::seeds::Seed;
 use cache::LiveSettings;
 use cluster::Membership;
 use config::{NodeSettings, SettingDifference, SettingsArguments};
-use net::transport::ConnectionBalancer;
+use net::{tls::file_changes::FileWatcher, transport::ConnectionBalancer};
 use replication::CopyRate;
 use server::{metrics::SettingsReloads, services::ServiceContext};
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{signal::unix::Signal, sync::watch, task::LocalSet};
 
-/// What a reload reads, and the signal that starts it.
+/// Watches a configuration file in the volume of a ConfigMap or Secret, which has the link
+/// `..data`. Kubernetes replaces such a file whole and sends no signal. Any other file may be in
+/// the middle of an edit.
+pub(crate) fn watch_config_map(arguments: &SettingsArguments) -> FileWatcher {
+    let files = arguments.config.iter();
+    FileWatcher::new(files.filter(|file| file.with_file_name("..data").is_symlink()))
+}
+
+/// What a reload reads, and what starts it.
 pub(crate) struct ReloadSources {
     pub(crate) settings: SettingsArguments,
+    pub(crate) watcher: FileWatcher,
     pub(crate) log: LogControl,
     pub(crate) hangup_signal: Signal,
 }
@@ -49,9 +58,9 @@ impl ReloadSources {
         metrics: SettingsReloads,
     ) -> watch::Receiver<Duration> {
         let (grace, current_grace) = watch::channel(current_settings.server.grace);
-        let Self { settings, log, hangup_signal } = self;
+        let Self { settings, watcher, log, hangup_signal } = self;
         let reloader = Reloader { settings, current_settings, log, grace, targets, metrics };
-        local.spawn_local(reloader.run(hangup_signal));
+        local.spawn_local(reloader.run(watcher, hangup_signal));
         current_grace
     }
 }
@@ -67,17 +76,21 @@ struct Reloader {
 }
 
 impl Reloader {
-    async fn run(mut self, mut hangup_signal: Signal) {
-        while hangup_signal.recv().await.is_some() {
-            match self.reload_once().await {
+    async fn run(mut self, mut watcher: FileWatcher, mut hangup_signal: Signal) {
+        loop {
+            watcher.changed(&mut hangup_signal).await;
+            // One event is one line.
+            let outcome = self.reload_once().await;
+            let outcome = outcome.map_err(|error| format!("{error:#}").replace('\n', "; "));
+            let error = outcome.as_ref().err().cloned();
+            self.targets.node.reload_error.send_replace(error.unwrap_or_default());
+            match outcome {
                 Ok(changes) if changes.is_empty() => {
                     tracing::info!("configuration reloaded: no change");
                     self.metrics.count_unchanged();
                 }
                 Ok(changes) => self.report_changes(&changes),
                 Err(error) => {
-                    // One event is one line.
-                    let error = format!("{error:#}").replace('\n', "; ");
                     tracing::error!(
                         error,
                         "the new configuration is invalid; keeping the current one"
@@ -100,6 +113,11 @@ impl Reloader {
         auth::check_auth_change(&self.current_settings, &next)?;
         let seeds = engine_config::cluster_seeds(&next)?;
         self.apply(&next, seeds);
+        if let Some(executions) = &self.targets.node.executions
+            && self.current_settings.cluster.pools != next.cluster.pools
+        {
+            executions.set_pools(next.cluster.pools.clone()).await;
+        }
         self.current_settings = Arc::new(next);
         self.targets.node.settings.send_replace(self.current_settings.clone());
         Ok(changes)
@@ -133,7 +151,7 @@ impl Reloader {
     }
 
     fn report_changes(&self, changes: &[SettingDifference]) {
-        let (live, waiting): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.is_live());
+        let (live, waiting): (Vec<_>, Vec<_>) = changes.iter().partition(|change| change.is_live);
         for change in live {
             tracing::info!("applied: {change}");
         }

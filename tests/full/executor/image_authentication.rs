@@ -3,12 +3,13 @@
 use crate::executor::image_registry::{allow, layers, tagged, with_image};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use ringforge_tests::{
-    connected_node::own_node,
+    binary,
+    connected_node::{own_node, own_node_with_command},
     registry::{Registry, RegistryRequest, RegistryResponse},
     require_root,
 };
 use serde_json::{Value, json};
-use std::fs;
+use std::{fs, os::unix::fs::PermissionsExt, process::Command};
 use tempfile::NamedTempFile;
 
 fn response(head: &str, body: &str) -> Option<RegistryResponse> {
@@ -74,12 +75,66 @@ async fn each_kind_of_login_gets_its_token() {
     registry.intercept(|request| demand_token(request, "token", "401 No", |_| false));
     for (tag, auths, said) in [
         ("none", json!({}), "401 Unauthorized: no entry; sandbox.image_credentials has no login"),
-        ("helper", json!({host: {}}), "to a credential helper (credsStore, credHelpers)"),
+        ("empty", json!({host: {}}), "sandbox.image_credentials has no login"),
         ("wrong", json!({host: auth("a:secret")}), "check the login for 127.0.0.1:"),
     ] {
         write(auths);
         let message = node.expect_failure(&with_image(&tagged(&registry, tag))).await.message;
         assert!(message.contains(said) && !message.contains("secret"), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn a_credential_helper_gives_the_login_of_each_pull() {
+    require_root!();
+    let (registry, directory) = (Registry::start(), tempfile::tempdir().unwrap());
+    let [file, helper] = ["config.json", "docker-credential-a"].map(|it| directory.path().join(it));
+    let write = |name: &str, script: &str| {
+        fs::write(&file, json!({"credHelpers": {registry.host(): name}}).to_string()).unwrap();
+        fs::write(&helper, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).unwrap();
+    };
+    write("a", "");
+    let node = own_node_with_command(
+        |_| {
+            let mut command = Command::new("env");
+            command.arg(format!("PATH={}:/usr/bin:/bin", directory.path().display())).arg(binary());
+            command
+        },
+        &[
+            ("SANDBOX__IMAGE_REGISTRIES", &allow(&registry)),
+            ("SANDBOX__IMAGE_CREDENTIALS", file.to_str().unwrap()),
+        ],
+    )
+    .await;
+    let login = |password: &str| {
+        let secret = format!("{password}$RINGFORGE__SANDBOX__IMAGE_REGISTRIES");
+        format!(r#"echo "{{\"Username\": \"$1-$(cat)\", \"Secret\": \"{secret}\"}}""#)
+    };
+    let user = format!("get-{}", registry.host());
+    for (tag, name, script, expected) in [
+        ("first", "a", login("1"), basic(&format!("{user}:1"))),
+        ("rotated", "a", login("2"), basic(&format!("{user}:2"))),
+        ("public", "missing", String::new(), String::new()),
+    ] {
+        write(name, &script);
+        registry.add_image(tag, &layers());
+        let is_expected = move |one: &RegistryRequest| one.authorization == expected;
+        registry.intercept(move |request| demand_token(request, tag, "401 No", &is_expected));
+        assert_eq!(node.stdout(&with_image(&tagged(&registry, tag))).await, "second", "{tag}");
+    }
+    registry.intercept(|request| demand_token(request, "token", "401 No", |_| false));
+    for (tag, name, script, said) in [
+        ("missing", "b", "", "docker-credential-b is not in the node's PATH"),
+        ("unknown", "a", "echo credentials not found in native keychain; exit 1", "has no login"),
+        ("failing", "a", "echo secret; echo secret >&2; exit 3", "has failed (exit status: 3)"),
+        ("endless", "a", "exec yes secret", "has failed"),
+        ("garbage", "a", "echo secret", "printed no JSON"),
+        ("wrong", "a", &login("secret"), "check the login that docker-credential-a has"),
+    ] {
+        write(name, script);
+        let message = node.expect_failure(&with_image(&tagged(&registry, tag))).await.message;
+        assert!(message.contains(said) && !message.contains("secret"), "{tag}: {message}");
     }
 }
 

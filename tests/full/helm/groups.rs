@@ -156,3 +156,40 @@ fn impossible_groups_are_refused_with_a_reason() {
         assert!(error.contains(reason), "{set:?}: {error}");
     }
 }
+
+#[test]
+fn a_change_restarts_only_the_groups_that_need_it() {
+    let before = farm(&["team.enabled=true"]);
+    for (change, expected) in [
+        ("config.log.level=debug", &[][..]),
+        ("config.auth.grants={role:admin * all}", &[]),
+        ("replicas=5", &[]),
+        ("executorGroups.gpu.poolOnly=true", &[]),
+        ("executorGroups.large.config.execution.slots=2", &[LARGE]),
+        ("executorGroups.large.pool=huge", &[LARGE]),
+        ("resources.memory=20Gi", &[STORAGE]),
+        ("team.hosts={10.0.0.1}", &[STORAGE]),
+        ("config.cluster.timeout_scale=2", &[STORAGE, DEFAULT, LARGE]),
+    ] {
+        let after = farm(&["team.enabled=true", change]);
+        let has_changed = |group: &&str| pod(&before, group) != pod(&after, group);
+        let restarted: Vec<_> = [STORAGE, DEFAULT, LARGE].into_iter().filter(has_changed).collect();
+        assert_eq!(restarted, expected, "{change}");
+        let job = |chart: &RenderedChart| chart.find("Job")["metadata"]["name"].clone();
+        assert!(expected.is_empty() || job(&before) != job(&after), "{change}");
+    }
+    let alone = |set| RenderedChart::from_text(template("", set).unwrap());
+    assert_ne!(pod(&alone(&[]), STORAGE), pod(&alone(&["config.cluster.pools={mac}"]), STORAGE));
+}
+
+#[test]
+fn each_group_has_a_disruption_budget_by_which_it_is_restarted() {
+    let chart = farm(&["executorGroups.large.disruptionBudget.maxUnavailable=1"]);
+    for (group, expected) in [(STORAGE, json!(1)), (DEFAULT, json!("33%")), (LARGE, json!(1))] {
+        let budget = &chart.named("PodDisruptionBudget", group)["spec"];
+        assert_eq!(budget["maxUnavailable"], expected);
+        assert_eq!(selected(&chart, &budget["selector"]["matchLabels"]), [group]);
+    }
+    let arguments = &chart.find("Job")["spec"]["template"]["spec"]["containers"][0]["args"];
+    assert_eq!(arguments.as_array().unwrap()[1..], [format!("--restart={DEFAULT}")]);
+}

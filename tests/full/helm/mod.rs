@@ -7,6 +7,7 @@ mod pod;
 mod release_test;
 mod render;
 mod storage;
+mod team;
 
 use render::{RenderedChart, VALUES, helm, template};
 use serde_json::{Value, json};
@@ -21,12 +22,20 @@ fn every_example_of_values_passes_lint_and_the_schemas_of_kubernetes() {
     render::validate(&VALUES.map(RenderedChart::of));
 }
 
+/// GitOps tools render the chart again and again, and apply each difference.
+#[test]
+fn every_example_renders_the_same_each_time() {
+    for values in VALUES {
+        assert_eq!(template(values, &[]), template(values, &[]), "{values}");
+    }
+}
+
 /// Otherwise the kubelet gives no container of the pod CPUs of its own.
 #[test]
 fn every_container_of_a_pinned_node_has_equal_requests_and_limits() {
-    for values in ["cache", "cluster", "executors", "host"] {
+    for values in ["cache", "cluster", "executors", "host", "production"] {
         let pod = RenderedChart::of(values).pod();
-        for container in pod["containers"].as_array().unwrap() {
+        for container in containers(&pod) {
             let limits = &container["resources"]["limits"];
             let requests = container["resources"].get("requests").unwrap_or(limits);
             assert_eq!(requests, limits, "{values}: {}", container["name"]);
@@ -60,6 +69,9 @@ fn impossible_values_are_refused_with_a_reason() {
             "container a needs limits for cpu and memory",
         ),
         (&["monitoring.serviceMonitor.enabled=true", "metrics.enabled=false"], "metrics.enabled"),
+        (&["team.hosts={a.example}"], "without team.enabled"),
+        (&["team.enabled=true", "team.hosts={a.example:443}"], "/team/hosts"),
+        (&["team.enabled=true", "config.auth.mode=none"], "contradicts"),
         (&["replica=2"], "replica"),
         (&["config.server.listn=x"], "listn"),
         (&["access=root"], "access"),
@@ -97,6 +109,10 @@ fn an_unprivileged_pod_drops_all_capabilities_that_it_does_not_need() {
     assert_eq!(context["seccompProfile"]["type"], "Localhost");
 }
 
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    ["initContainers", "containers"].into_iter().filter_map(|key| pod[key].as_array()).flatten()
+}
+
 /// What the Pod Security Standard "restricted" asks of a pod, as kubernetes.io lists it.
 fn restricted_violations(pod: &Value) -> Vec<String> {
     const VOLUMES: [&str; 7] = [
@@ -121,7 +137,7 @@ fn restricted_violations(pod: &Value) -> Vec<String> {
         let is_allowed = VOLUMES.iter().any(|kind| volume.get(kind).is_some());
         check(is_allowed, &format!("volume {}", volume["name"]));
     }
-    for container in pod["containers"].as_array().unwrap() {
+    for container in containers(pod) {
         let context = &container["securityContext"];
         let mut ports = container["ports"].as_array().into_iter().flatten();
         check(ports.all(|port| port.get("hostPort").is_none()), "hostPort");
@@ -138,12 +154,14 @@ fn restricted_violations(pod: &Value) -> Vec<String> {
 
 #[test]
 fn a_cache_passes_the_pod_security_standard_restricted() {
-    for values in ["", "cache", "gateway", "ingress", "team"] {
+    for values in ["", "cache", "gateway", "ingress", "production", "team"] {
         let rendered = RenderedChart::of(values);
         assert_eq!(restricted_violations(&rendered.pod()), [""; 0], "{values}");
         let test = &rendered.find("Pod")["spec"];
         assert_eq!(restricted_violations(test), [""; 0], "{values}");
     }
+    let job = &RenderedChart::of("production").find("Job")["spec"]["template"]["spec"];
+    assert_eq!(restricted_violations(job), [""; 0]);
     for values in ["actions", "executors", "host"] {
         assert!(!restricted_violations(&RenderedChart::of(values).pod()).is_empty(), "{values}");
     }
@@ -172,20 +190,21 @@ fn an_installed_release_keeps_its_access_and_the_size_of_its_claims() {
 #[test]
 fn several_nodes_are_one_cluster_whose_secret_stays() {
     let first = RenderedChart::from_text(template("", &["replicas=3"]).unwrap());
-    let secret = first.find("Secret");
-    assert!(secret["data"]["secret"].as_str().is_some_and(|value| value.len() > 64), "{secret}");
-    assert_eq!(secret["metadata"]["annotations"]["helm.sh/resource-policy"], "keep");
+    let job = first.find("Job")["spec"]["template"]["spec"]["containers"][0].clone();
+    let name = "release-name-ringforge-cluster";
+    assert_eq!(job["args"], json!([format!("--cluster-secret={name}")]));
+    // So it can't replace the Secret of an installed release.
+    let create = json!([{"apiGroups": [""], "resources": ["secrets"], "verbs": ["create"]}]);
+    assert_eq!(first.find("Role")["rules"], create);
     let variables = first.pod()["containers"][0]["env"].clone();
     let variable = |name: &str| {
         let mut all = variables.as_array().unwrap().iter();
         all.find(|one| one["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
     };
     let reference = &variable("RINGFORGE__CLUSTER__SECRET")["valueFrom"]["secretKeyRef"];
-    assert_eq!(reference["name"], secret["metadata"]["name"]);
+    assert_eq!(reference["name"], name);
     assert_eq!(variable("RINGFORGE__CLUSTER__SHARE")["value"], "true");
-    let api = render::KubernetesApi::start(std::slice::from_ref(&secret));
-    assert_eq!(api.render(&["replicas=4"]).find("Secret")["data"], secret["data"]);
-    assert!(!template("", &[]).unwrap().contains("kind: Secret"), "one node has no peers");
+    assert!(!template("", &[]).unwrap().contains("kind: Job"), "one node has no peers");
     let apart = template("", &["replicas=3", "config.cluster.share=false"]).unwrap();
     assert!(apart.contains("{name: RINGFORGE__CLUSTER__SHARE, value: \"false\"}"), "{apart}");
     let own = ["replicas=3", "env[0].name=RINGFORGE__CLUSTER__SHARE", "env[0].value=no"];
@@ -274,6 +293,8 @@ fn an_upgrade_changes_no_immutable_field() {
         "seccomp.localhostProfile=ringforge/seccomp.json",
         "service.appProtocol=null",
         "test.address=null",
+        "team=null",
+        "zones=null",
     ];
     for set in [&[][..], &released_values] {
         let mut stateful_set =

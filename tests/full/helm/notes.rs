@@ -35,9 +35,11 @@ fn render_notes(values: &str, set: &[&str]) -> String {
 fn the_notes_have_the_address_and_warn_of_missing_settings() {
     for values in VALUES {
         let notes = render_notes(values, &[]);
-        let executes = ["actions", "cluster", "executors", "farm", "host"].contains(&values);
+        let executes =
+            ["actions", "cluster", "executors", "farm", "host", "production"].contains(&values);
         let option = if executes { "remote_executor" } else { "remote_cache" };
-        let scheme = if ["cluster", "team"].contains(&values) { "grpcs" } else { "grpc" };
+        let scheme =
+            if ["cluster", "production", "team"].contains(&values) { "grpcs" } else { "grpc" };
         let name = if values == "ingress" { "build-cache" } else { "demo-ringforge" };
         let address = format!("{scheme}://{name}.builds.svc:8980");
         let bazel_flag = format!("for Bazel:\n  \n    build --{option}={address}\n");
@@ -49,7 +51,7 @@ fn the_notes_have_the_address_and_warn_of_missing_settings() {
         assert!(!notes.contains("<no value>"), "{values}: {notes}");
         assert!(!notes.contains("WARNING"), "{values}: {notes}");
         assert!(!notes.contains("CreateContainerError"), "{values}: {notes}");
-        let asks_for_rights = ["executors", "farm", "host"].contains(&values);
+        let asks_for_rights = ["executors", "farm", "host", "production"].contains(&values);
         assert_eq!(notes.contains("enforce=privileged"), asks_for_rights, "{values}: {notes}");
     }
     let without_profile = render_notes("", &["access=userns"]);
@@ -64,4 +66,19 @@ fn the_notes_have_the_address_and_warn_of_missing_settings() {
     );
     let with_autoscaling = render_notes("executors", &[]);
     assert!(with_autoscaling.contains("1 to 20 node(s)"), "{with_autoscaling}");
+}
+
+#[test]
+fn the_notes_say_what_each_group_lacks_and_how_to_get_it() {
+    let remedies = ["seccomp.install: true", "access: privileged with", "resources: {cpu: N"];
+    for (values, set, expected) in [
+        ("", &[][..], [true, false, true]),
+        ("production", &[], [false; 3]),
+        ("production", &["executorGroups.default.access=userns"], [false, true, false]),
+        ("production", &["seccomp.install=false"], [true, false, false]),
+        ("production", &["pinned=false", "resources.cpu=1500m"], [false, false, true]),
+    ] {
+        let notes = render_notes(values, set);
+        assert_eq!(remedies.map(|it| notes.contains(it)), expected, "{values} {set:?}: {notes}");
+    }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// The examples of values in the chart's `ci`, by name. The empty name stands for the defaults.
-pub(crate) const VALUES: [&str; 11] = [
+pub(crate) const VALUES: [&str; 12] = [
     "",
     "actions",
     "cache",
@@ -21,6 +21,7 @@ pub(crate) const VALUES: [&str; 11] = [
     "gateway",
     "host",
     "ingress",
+    "production",
     "team",
 ];
 

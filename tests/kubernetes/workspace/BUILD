@@ -3,4 +3,4 @@ load(":rules.bzl", "chain")
 [chain(
     name = name,
     length = 60,
-) for name in ["a", "b", "c"]]
+) for name in ["a", "b", "c", "d", "e", "f"]]

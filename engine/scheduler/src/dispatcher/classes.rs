@@ -229,6 +229,11 @@ impl Classes {
         class
     }
 
+    /// Makes the next refresh examine each class again.
+    pub(super) fn invalidate(&mut self) {
+        self.all.values_mut().for_each(|class| class.version = None);
+    }
+
     /// Updates the offers of all classes that have waiting tickets.
     pub(super) fn refresh(&mut self, executors: &Executors, config: &QueueConfig) {
         let waiting = self.all.values_mut().filter(|class| !class.waiting.is_empty());

@@ -304,6 +304,12 @@ impl Dispatcher {
         self.now < self.takeover_ends && !self.have_all_attached()
     }
 
+    /// Replaces the pools whose actions wait for a node.
+    pub(crate) fn set_pools(&mut self, pools: Vec<String>) {
+        self.config.pools = pools;
+        self.classes.invalidate();
+    }
+
     /// Whether the cluster has an executor, or expects one.
     pub(crate) fn has_pools(&self) -> bool {
         !self.executors.groups.is_empty() || !self.config.pools.is_empty()

@@ -108,6 +108,8 @@ pub(crate) enum Event {
     Drain,
     /// An operator has drained or resumed the node. While paused, it starts no run.
     Pause { is_paused: bool },
+    /// `cluster.pools` has changed.
+    Pools(Vec<String>),
     /// The node's disk has stopped or resumed responding.
     Stall { is_stalled: bool },
     /// A disk that this attempt uses has left service.

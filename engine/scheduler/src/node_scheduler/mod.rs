@@ -173,6 +173,7 @@ impl Scheduler {
             Event::Tick => self.tick(),
             Event::Drain => self.drain(),
             Event::Pause { is_paused } => self.slots.is_paused = is_paused,
+            Event::Pools(pools) => self.dispatcher.set_pools(pools),
             Event::Stall { is_stalled } => self.set_stalled(is_stalled),
             Event::DiskLost { attempt } => self.restart_attempts(|other| other == attempt),
             Event::OwnerChanged { is_remote } => self.change_owner(is_remote),

@@ -212,6 +212,10 @@ impl SchedulerLoop {
         self.scheduler.counts()
     }
 
+    pub(crate) fn set_pools(&mut self, pools: Vec<String>) {
+        self.apply_event(Event::Pools(pools), None);
+    }
+
     /// Shuts down, and signals `idle` once no action runs.
     pub(crate) fn drain(&mut self, idle: oneshot::Sender<()>) {
         let SchedulerCounts { executing, queued, .. } = self.scheduler.counts();

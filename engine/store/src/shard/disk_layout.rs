@@ -23,6 +23,7 @@
 //! DATA/builds/         the calls of builds, and the index of all builds
 //! DATA/invocations/    the build events of Bazel
 //! DATA/findings/       non-reproducible actions, and runs of tests
+//! DATA/team/           in the Helm chart: the node's certificate and the team's tokens
 //! ```
 
 use crate::{blob::BlobLocation, shard::directory_access::create_private_directory};
@@ -51,9 +52,9 @@ const STORE_FORMATS: [&str; 4] =
 /// An operator creates this file to declare a directory a disk. OpenStack Swift uses the same name.
 pub(crate) const MOUNT_MARKER: &str = ".ismount";
 /// What a directory without a store may hold: the remains of a start that was killed before it
-/// wrote FORMAT, and what file systems put into a new volume.
-const HARMLESS_ENTRIES: [&str; 6] =
-    ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs", MOUNT_MARKER];
+/// wrote FORMAT, and what file systems and the Helm chart put into a new volume.
+const HARMLESS_ENTRIES: [&str; 7] =
+    ["LOCK", "FORMAT.new", "lost+found", ".snapshot", ".zfs", MOUNT_MARKER, "team"];
 /// File sizes are rounded up to this on the disk.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// Mode of a blob's file. Nobody else may write to it.

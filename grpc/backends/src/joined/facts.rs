@@ -36,5 +36,6 @@ pub fn node_facts(settings: &NodeSettings, authenticator: &Authenticator) -> Nod
         is_from_init: chain.is_some_and(|it| read_chain(it).is_ok_and(|it| is_from_init(&it))),
         has_ca_key: chain.is_some_and(|it| PrivateCa::open(it, &ca_key_beside(it), now).is_ok()),
         is_joined: Machines::of(settings).is_some(),
+        ..NodeFacts::default()
     }
 }

@@ -9,6 +9,7 @@ use proto::node::{CheckRequest, CheckResponse, PeerCheck, cluster_client::Cluste
 use protocol::{connection::error_chain, error_status::shorten_message};
 use std::{
     collections::BTreeSet,
+    collections::HashMap,
     error::Error as _,
     sync::Arc,
     time::{Duration, SystemTime},
@@ -37,7 +38,7 @@ impl PeerNetwork {
                 return CheckResponse { unix_millis, ..CheckResponse::default() };
             }
             let snapshot = network.peers().snapshot();
-            let nodes = snapshot.peers.keys().take(NODES_MAX);
+            let nodes = choose_nodes(snapshot.peers.keys().map(|name| &**name));
             let peers = join_all(nodes.map(|node| network.check_peer(node, depth - 1))).await;
             let missing_seeds = network.find_missing_seeds(&snapshot).await;
             CheckResponse {
@@ -127,4 +128,33 @@ async fn call_check(
 pub(crate) fn error_text(status: &Status) -> String {
     let cause = status.source().map(error_chain);
     shorten_message(cause.unwrap_or_else(|| status.message().to_owned()))
+}
+
+/// At most [`NODES_MAX`] of these sorted names. Names that differ only in a final number are a
+/// group of like nodes, and the groups take turns.
+fn choose_nodes<'a>(names: impl Iterator<Item = &'a str>) -> impl Iterator<Item = &'a str> {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    let mut turns: Vec<(usize, &str)> = Vec::new();
+    for name in names {
+        let count = counts.entry(name.trim_end_matches(|it: char| it.is_ascii_digit()));
+        turns.push((*count.and_modify(|count| *count += 1).or_default(), name));
+    }
+    turns.sort_unstable();
+    turns.truncate(NODES_MAX);
+    turns.sort_unstable_by_key(|(_, name)| *name);
+    turns.into_iter().map(|(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_group_does_not_displace_the_others() {
+        let large = (0..100).map(|number| format!("farm-default-{number}"));
+        let small = ["farm-gpu-0", "farm-gpu-1", "storage"].map(str::to_owned);
+        let names: Vec<String> = large.chain(small.clone()).collect();
+        let chosen: Vec<&str> = choose_nodes(names.iter().map(String::as_str)).collect();
+        assert_eq!(chosen[NODES_MAX - 3..], small);
+    }
 }

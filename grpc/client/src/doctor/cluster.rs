@@ -115,10 +115,10 @@ fn report_links(findings: &mut Findings, view: &ViewResponse, check: &CheckRespo
         findings.error("links", format!("{from} can't call {node_id}: {error}"), remedy);
     }
     if broken.is_empty() {
-        // Each node calls only so many others, the first ones by name.
+        // Each node calls only so many others.
         let (called, nodes) = (check.peers.len(), view.members.len());
         let text = match called + 1 < nodes {
-            true => format!("the first {called} of {nodes} nodes can call each other"),
+            true => format!("{called} of {nodes} nodes were checked, and no call has failed"),
             false => "all nodes can call each other".to_owned(),
         };
         findings.ok("links", text);

@@ -3,6 +3,7 @@
 pub mod cluster;
 pub mod connection;
 pub mod findings;
+mod pods;
 pub mod running_node;
 mod survival;
 

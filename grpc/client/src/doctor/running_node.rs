@@ -8,6 +8,7 @@ use crate::{
     node_client::{
         CONNECT_TIMEOUT, ClientTlsArguments, NodeArguments, NodeClient,
         capabilities::Capabilities,
+        credentials::with_scheme,
         identity::{Identity, pages_url},
         saved_login::SavedLogin,
         status_text,
@@ -113,8 +114,7 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
 
 /// The flags that Bazel needs for this node.
 fn bazel_flags(arguments: &NodeArguments, executes: bool, identity: Option<&Identity>) -> String {
-    let scheme = if arguments.node.contains("://") { "" } else { "grpc://" };
-    let url = format!("{scheme}{}", hide_user(&arguments.node));
+    let url = with_scheme(&hide_user(&arguments.node));
     let ClientTlsArguments { ca, cert, key, token_file } = &arguments.tls;
     // Bazel resolves relative paths from the workspace root.
     let absolute = |file: &PathBuf| {

@@ -1,7 +1,7 @@
-//! Checks whether a farm would survive a power cut, the loss of each machine and the next 90 days,
-//! and whether its nodes have the same grants and settings.
+//! Checks whether a farm would survive a power cut, the loss of each machine or zone and the next
+//! 90 days, and whether its nodes have the same grants and settings.
 
-use crate::doctor::findings::Findings;
+use crate::doctor::{findings::Findings, pods};
 use proto::node::{CheckResponse, NodeFacts, NodeRole, ViewResponse};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +10,15 @@ const OWN_CERTIFICATE_DAYS_MIN: u64 = 90;
 /// Public CAs issue certificates for less than the 90 days.
 const OTHER_CERTIFICATE_DAYS_MIN: u64 = 30;
 
-type Nodes<'a> = BTreeMap<&'a str, &'a NodeFacts>;
+pub(super) type Nodes<'a> = BTreeMap<&'a str, &'a NodeFacts>;
 
 pub(super) fn report(findings: &mut Findings, view: &ViewResponse, check: &CheckResponse) {
     let Some(own) = &check.facts else { return };
     let peers = check.peers.iter().filter_map(|it| Some((&*it.node_id, it.facts.as_ref()?)));
     let nodes: Nodes<'_> = peers.chain([(&*view.node_id, own)]).collect();
+    pods::report(findings, &nodes);
     report_settings(findings, &nodes);
+    report_zones(findings, view);
     report_certificates(findings, &nodes);
     if own.is_joined {
         report_machines(findings, view, &nodes);
@@ -29,6 +31,12 @@ fn names(nodes: &Nodes<'_>, is_selected: impl Fn(&NodeFacts) -> bool) -> String 
 }
 
 fn report_settings(findings: &mut Findings, nodes: &Nodes<'_>) {
+    let errors: BTreeSet<&String> = nodes.values().map(|facts| &facts.reload_error).collect();
+    for error in errors.into_iter().filter(|error| !error.is_empty()) {
+        let refusing = names(nodes, |facts| facts.reload_error == *error);
+        let text = format!("{refusing} refused the new configuration: {error}");
+        findings.error("settings", text, "correct it: until then no change of it applies");
+    }
     let grants: BTreeSet<&String> = nodes.values().flat_map(|facts| &facts.grants).collect();
     for grant in grants {
         let lacking = names(nodes, |facts| !facts.grants.contains(grant));
@@ -49,6 +57,31 @@ fn report_settings(findings: &mut Findings, nodes: &Nodes<'_>) {
         let text = format!("{key} is {}", values.join("; "));
         findings.warning("settings", text, "give it the same value on all nodes");
     }
+}
+
+fn report_zones(findings: &mut Findings, view: &ViewResponse) {
+    let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for state in view.members.iter().filter_map(|member| member.state.as_ref()) {
+        if let Some(cache) = &state.cache {
+            zones.entry(&cache.zone).or_default().push(&state.node_id);
+        }
+    }
+    let total: usize = zones.values().map(Vec::len).sum();
+    if total < 2 || zones.keys().all(|zone| zone.is_empty()) {
+        return;
+    }
+    if let Some(names) = zones.get("") {
+        let text = format!("some storage nodes have no zone: {}", names.join(", "));
+        return findings.warning("zones", text, "set cluster.zone on all storage nodes");
+    }
+    let list = zones.iter().map(|(zone, names)| format!("{zone} has {}", names.join(", ")));
+    let list = list.collect::<Vec<_>>().join("; ");
+    let Some((zone, _)) = zones.iter().find(|(_, names)| 2 * names.len() > total) else {
+        return findings.ok("zones", list);
+    };
+    let loss = if zones.len() == 1 { "loses all replicas" } else { "makes the others unready" };
+    let remedy = "spread the storage nodes evenly over three zones";
+    findings.warning("zones", format!("{list}; the loss of {zone} {loss}"), remedy);
 }
 
 fn report_certificates(findings: &mut Findings, nodes: &Nodes<'_>) {

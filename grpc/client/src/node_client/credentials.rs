@@ -80,7 +80,7 @@ fn variables_apply_to(address: &str) -> bool {
     variable(NODE_VARIABLE).is_none_or(|node| with_scheme(&node) == with_scheme(address))
 }
 
-fn with_scheme(address: &str) -> String {
+pub(crate) fn with_scheme(address: &str) -> String {
     if address.contains("://") { address.to_owned() } else { format!("grpc://{address}") }
 }
 

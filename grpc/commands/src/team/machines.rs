@@ -201,7 +201,7 @@ pub(super) fn check_gossip_address(address: SocketAddr) -> anyhow::Result<()> {
     bound.with_context(|| format!("can't gossip at {address}, so pass --gossip IP:PORT"))
 }
 
-pub(super) fn endpoint_text(host: &str, port: u16) -> String {
+pub(crate) fn endpoint_text(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 

@@ -82,22 +82,23 @@ pub(crate) fn invite(arguments: &InviteArguments) -> anyhow::Result<()> {
     check_token_name(name)?;
     let settings = config.load()?;
     check_may_change(&settings)?;
-    let mut file = TokenFile::open(&settings)?;
+    let valid = valid_tokens(&settings)?;
     let grants = effective_grants(&settings)?;
     check_role(role, &grants)?;
     let taken = format!(
         "{name} already has a token: run `ringforge revoke {name}` first, or choose another name"
     );
-    ensure!(file.tokens().all(|token| token.name != *name), "{taken}");
+    ensure!(valid.iter().all(|token| token.name != *name), "{taken}");
     let invitation = new_invitation(&settings, url.as_deref(), new_token()?)?;
     let line = TokenLine::new(name, Some(role), &invitation.token);
     if let Some(shared) = SharedFile::find(&settings.auth) {
-        drop(file);
         shared.update(|state| {
             ensure!(state.tokens().all(|token| token.name != *name), "{taken}");
             state.add_tokens([line.clone()])
         })?;
     } else {
+        let mut file = TokenFile::open(&settings)?;
+        ensure!(file.tokens().all(|token| token.name != *name), "{taken}");
         file.lines.push((line.to_string(), None));
         file.save()?;
     }
@@ -220,14 +221,22 @@ fn revoke_tokens(settings: &NodeSettings, name: &str) -> anyhow::Result<()> {
         "{} has no token: `ringforge members` lists the names",
         printable(name)
     );
-    if let Some(shared) = SharedFile::find(&settings.auth) {
+    let shared = SharedFile::find(&settings.auth);
+    if let Some(shared) = &shared {
         shared.update(|state| {
             tokens.iter().filter(|token| token.name == name).for_each(|token| state.revoke(token));
             Ok(())
         })?;
     }
     let mut file = TokenFile::open(settings)?;
+    let count = file.lines.len();
     file.lines.retain(|(_, token)| token.as_ref().is_none_or(|token| token.name != name));
-    file.save()?;
+    match if file.lines.len() < count { file.save() } else { Ok(()) } {
+        // The file may be a Kubernetes Secret.
+        Err(error) if shared.is_some() => {
+            output::print_message(&format!("{error:#}; its line for {name} has no effect now"));
+        }
+        saved => saved?,
+    }
     output::print_text(&format!("revoked {name}\n"))
 }

@@ -9,6 +9,8 @@ mod new_files;
 pub(crate) mod renew;
 mod token_files;
 
+pub(crate) use self::machines::endpoint_text;
+
 use clap::ValueHint;
 use config::{
     NodeSettings, SettingsFlags,

@@ -102,6 +102,15 @@ impl ClusterSettings {
             .then_some("cluster.secret is a public example, so anyone can act as a node")
     }
 
+    /// Replaces a zone of the form `file:PATH` by the content of that file.
+    pub fn read_zone(&mut self) -> SettingResult<()> {
+        let Some(path) = self.zone.strip_prefix("file:") else { return Ok(()) };
+        let unreadable = |error| invalid_setting("zone", format!("a readable file ({error})"));
+        let text = base::text_file::read_text_file(path.as_ref()).map_err(unreadable)?;
+        self.zone = text.trim().to_owned();
+        Ok(())
+    }
+
     pub fn validate(&self) -> SettingResult<()> {
         let unreachable = |address: SocketAddr| address.ip().is_unspecified();
         if self.advertise.is_some_and(|address| unreachable(address) || address.port() == 0) {

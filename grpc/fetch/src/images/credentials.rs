@@ -6,6 +6,8 @@
 //! 2. `HOST`.
 //! 3. `https://HOST/v1/` or any other URL of the host (Docker), except the two under which
 //!    `docker login` keeps the tokens of a browser login. Those are not for the registry.
+//!
+//! Without such a key, the host's credential helper applies, and then that for all hosts.
 
 use crate::images::reference::canonical_registry;
 use anyhow::Context;
@@ -16,12 +18,16 @@ use std::{collections::BTreeMap, path::Path};
 
 /// With this user name, the password is an identity token.
 const TOKEN_USER: &str = "<token>";
+/// The key under which Docker keeps the login for Docker Hub.
+const HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 #[derive(Deserialize)]
 struct ConfigFile {
     auths: Option<BTreeMap<String, Entry>>,
     #[serde(rename = "credHelpers")]
     helpers: Option<BTreeMap<String, String>>,
+    #[serde(rename = "credsStore")]
+    default_helper: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -39,8 +45,11 @@ struct Entry {
 #[derive(Clone, PartialEq, Eq)]
 pub enum Login {
     Anonymous,
-    /// The file leaves the credentials to a helper program, which the node does not run.
-    InHelper,
+    /// The program `docker-credential-NAME` has the credentials, under the key `server`.
+    InHelper {
+        name: String,
+        server: String,
+    },
     Password {
         name: String,
         password: String,
@@ -69,13 +78,30 @@ pub fn find_login(file: &Path, host: &str, repository: &str) -> anyhow::Result<L
     let rank = |key: &str| rank_key(key, host, repository);
     let entries = config.auths.into_iter().flatten();
     let entries =
-        entries.filter_map(|(key, entry)| Some(((!entry.is_empty(), rank(&key)?), entry)));
-    match entries.max_by_key(|(rank, _)| *rank) {
-        Some((_, entry)) => entry.login().with_context(|| format!("{path}: the login for {host}")),
-        None if config.helpers.iter().flatten().any(|(key, _)| rank(key).is_some()) => {
-            Ok(Login::InHelper)
+        entries.filter_map(|(key, entry)| Some(((!entry.is_empty(), rank(&key)?), key, entry)));
+    let server = match entries.max_by_key(|(rank, ..)| *rank) {
+        Some((_, _, entry)) if !entry.is_empty() => {
+            return entry.login().with_context(|| format!("{path}: the login for {host}"));
         }
-        None => Ok(Login::Anonymous),
+        // `docker login` leaves an empty entry under the key that it gave to the helper.
+        Some((_, key, _)) => key,
+        None if canonical_registry(host) == canonical_registry("docker.io") => HUB_SERVER.into(),
+        None => host.to_owned(),
+    };
+    let own = config.helpers.into_iter().flatten().filter(|(key, _)| rank(key).is_some());
+    let helper = own.max_by_key(|(key, _)| rank(key));
+    Ok(match helper.or(config.default_helper.map(|name| (server, name))) {
+        Some((server, name)) if !name.is_empty() => Login::InHelper { name, server },
+        _ => Login::Anonymous,
+    })
+}
+
+impl Login {
+    pub(super) fn of_user(name: String, password: String) -> Self {
+        match name == TOKEN_USER {
+            true => Self::IdentityToken { name, token: password },
+            false => Self::Password { name, password },
+        }
     }
 }
 
@@ -104,9 +130,6 @@ impl Entry {
     }
 
     fn login(self) -> anyhow::Result<Login> {
-        if self.is_empty() {
-            return Ok(Login::InHelper);
-        }
         if !self.registrytoken.is_empty() {
             return Ok(Login::RegistryToken(self.registrytoken));
         }
@@ -114,12 +137,9 @@ impl Entry {
             true => (self.username, self.password),
             false => decode_auth(&self.auth).context("auth is not NAME:PASSWORD in base64")?,
         };
-        Ok(if !self.identitytoken.is_empty() {
-            Login::IdentityToken { name, token: self.identitytoken }
-        } else if name == TOKEN_USER {
-            Login::IdentityToken { name, token: password }
-        } else {
-            Login::Password { name, password }
+        Ok(match self.identitytoken.is_empty() {
+            true => Login::of_user(name, password),
+            false => Login::IdentityToken { name, token: self.identitytoken },
         })
     }
 }
@@ -143,7 +163,7 @@ mod tests {
         let (host, repository) = image.split_once('/').unwrap();
         match find_login(file.path(), host, repository) {
             Ok(Login::Anonymous) => "anonymous".to_owned(),
-            Ok(Login::InHelper) => "helper".to_owned(),
+            Ok(Login::InHelper { name, server }) => format!("helper {name} {server}"),
             Ok(Login::Password { name, password }) => format!("{name} {password}"),
             Ok(Login::IdentityToken { token, .. }) => format!("identity {token}"),
             Ok(Login::RegistryToken(token)) => format!("bearer {token}"),
@@ -200,13 +220,31 @@ mod tests {
             (json!({"identitytoken": "t"}), "identity t"),
             (json!({"username": "<token>", "password": "t"}), "identity t"),
             (json!({"registrytoken": "t"}), "bearer t"),
-            (json!({}), "helper"),
+            (json!({}), "anonymous"),
             (json!({"auth": "???"}), "auth is not NAME:PASSWORD in base64"),
             (json!("secret"), ":1 is not a valid Docker configuration"),
         ] {
             let found = find(&json!({"auths": {"r.example": entry}}), "r.example/a");
             assert!(found.ends_with(expected) && !found.contains("secret"), "{entry}: {found}");
         }
-        assert_eq!(find(&json!({"credHelpers": {"r.example": "x"}}), "r.example/a"), "helper");
+    }
+
+    #[test]
+    fn a_host_without_a_password_gets_its_helper() {
+        let config = json!({
+            "auths": {"https://url.example": {}, "own.example": {"auth": "bWU6cA"}},
+            "credHelpers": {"r.example": "cloud", "own.example": "cloud", "plain.example": ""},
+            "credsStore": "all",
+        });
+        for (image, expected) in [
+            ("r.example/a", "helper cloud r.example"),
+            ("own.example/a", "me p"),
+            ("plain.example/a", "anonymous"),
+            ("url.example/a", "helper all https://url.example"),
+            ("other.example:5000/a", "helper all other.example:5000"),
+            ("registry-1.docker.io/library/debian", &format!("helper all {HUB_SERVER}")),
+        ] {
+            assert_eq!(find(&config, image), expected, "{image}");
+        }
     }
 }

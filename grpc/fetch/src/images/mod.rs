@@ -11,6 +11,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod challenge;
+mod credential_helper;
 pub mod credentials;
 pub(crate) mod layer;
 pub(crate) mod manifest;

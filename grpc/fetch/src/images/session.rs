@@ -11,6 +11,7 @@ use crate::{
     assets::http_client::{HttpClient, HttpError},
     images::{
         challenge::{Challenge, parse_challenges},
+        credential_helper::run_helper,
         credentials::{Login, find_login},
         manifest::MEDIA_TYPES,
     },
@@ -67,6 +68,8 @@ pub(crate) struct Session<'a> {
     credentials: Option<&'a Path>,
     /// By origin.
     authorizations: RefCell<HashMap<String, HeaderValue>>,
+    /// Why a credential helper gave no login, by origin. A public image needs none.
+    helper_errors: RefCell<HashMap<String, FetchError>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -88,7 +91,12 @@ struct ErrorMessage {
 
 impl<'a> Session<'a> {
     pub(crate) fn new(client: &'a HttpClient, credentials: Option<&'a Path>) -> Self {
-        Self { client, credentials, authorizations: RefCell::default() }
+        Self {
+            client,
+            credentials,
+            authorizations: RefCell::default(),
+            helper_errors: RefCell::default(),
+        }
     }
 
     /// Requests a resource from the byte `offset` on. Returns the final response, whatever its
@@ -146,7 +154,14 @@ impl<'a> Session<'a> {
         let mut challenges =
             headers.filter_map(|value| value.to_str().ok()).flat_map(parse_challenges);
         let url = response.url();
-        let text = match (challenges.find(|one| one.scheme == "bearer"), self.login_for(url)?) {
+        let mut login = self.login_for(url)?;
+        if let Login::InHelper { name, server } = &login {
+            login = run_helper(name, server).await.unwrap_or_else(|error| {
+                self.helper_errors.borrow_mut().insert(origin(url), error);
+                Login::Anonymous
+            });
+        }
+        let text = match (challenges.find(|one| one.scheme == "bearer"), login) {
             (_, Login::RegistryToken(token)) => format!("Bearer {token}"),
             (Some(bearer), login) => {
                 format!("Bearer {}", self.get_token(url, &bearer, &login).await?)
@@ -236,15 +251,20 @@ impl<'a> Session<'a> {
         }
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             let host = authority(resource);
+            match self.helper_errors.borrow().get(&origin(resource)) {
+                Some(FetchError::Unavailable(why)) => {
+                    return FetchError::Unavailable(format!("{message}; {why}"));
+                }
+                Some(why) => return FetchError::Refused(format!("{message}; {why}")),
+                None => {}
+            }
             message += &match self.login_for(resource) {
                 Ok(Login::Anonymous) => {
                     format!("; sandbox.image_credentials has no login for {host}")
                 }
-                Ok(Login::InHelper) => format!(
-                    "; sandbox.image_credentials leaves the login for {host} to a credential \
-                     helper (credsStore, credHelpers), which the node does not run: put the \
-                     password into the file"
-                ),
+                Ok(Login::InHelper { name, .. }) => {
+                    format!("; check the login that docker-credential-{name} has for {host}")
+                }
                 _ => format!("; check the login for {host} in sandbox.image_credentials"),
             };
         }

@@ -78,6 +78,16 @@ fn next_revision(previous: Option<u64>) -> u64 {
 }
 
 impl SharedState {
+    /// A new replica that makes its node wait for these storage nodes. Each endpoint begins with
+    /// the node's name. Whatever the nodes know about these endpoints wins in a merge.
+    pub fn expecting<'a>(endpoints: impl Iterator<Item = &'a str>) -> Self {
+        let entry = |endpoint: &str| {
+            let name = endpoint.split('.').next().unwrap_or_default().to_owned();
+            (endpoint.to_owned(), Machine::new(name, ([0, 0, 0, 0], 0).into(), true))
+        };
+        Self { machines: endpoints.map(entry).collect(), ..Self::default() }
+    }
+
     pub fn decode(text: &str) -> serde_json::Result<Self> {
         serde_json::from_str(text)
     }

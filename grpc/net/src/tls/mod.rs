@@ -9,7 +9,7 @@
 pub(crate) mod certificate_files;
 pub(crate) mod certificate_names;
 pub(crate) mod client_certificates;
-pub(crate) mod file_changes;
+pub mod file_changes;
 pub mod issuer;
 pub(crate) mod reload;
 pub(crate) mod server_identity;

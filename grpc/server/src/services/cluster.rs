@@ -11,7 +11,7 @@ use builds::blocking::run_blocking;
 use net::auth::{AuditEntry, RequestHead};
 use proto::node::{
     CheckRequest, CheckResponse, DecommissionRequest, DecommissionResponse, DrainRequest,
-    DrainResponse, JoinRequest, JoinResponse, Member, NodeState, PlatformProperty,
+    DrainResponse, JoinRequest, JoinResponse, Member, NodeFacts, NodeState, PlatformProperty,
     RenewCertificateRequest, RenewCertificateResponse, ShareStateRequest, ShareStateResponse,
     ViewRequest, ViewResponse, WorkerSummary, cluster_client::ClusterClient,
     cluster_server::Cluster,
@@ -135,7 +135,10 @@ impl Cluster for ClusterService {
             let ServiceContext { authenticator, settings, control_runtime, .. } = &self.context;
             response.tokens_checksum = Some(authenticator.tokens_checksum());
             let (settings, authenticator) = (settings.borrow().clone(), authenticator.clone());
-            let facts = move || node_facts(&settings, &authenticator);
+            let reload_error = self.context.reload_error.borrow().clone();
+            let pod = self.context.pod.as_deref().cloned();
+            let facts =
+                move || NodeFacts { reload_error, pod, ..node_facts(&settings, &authenticator) };
             response.facts = run_blocking(control_runtime, facts).await;
         }
         Ok(Response::new(response))

@@ -72,6 +72,10 @@ pub struct ServiceContext {
     pub authenticator: Authenticator,
     /// The settings that are in effect.
     pub settings: watch::Sender<Arc<config::NodeSettings>>,
+    /// Why the last reload refused the configuration; empty if it did not.
+    pub reload_error: watch::Sender<String>,
+    /// `None` outside of the Helm chart.
+    pub pod: Option<Arc<proto::node::PodFacts>>,
     pub store_settings: LiveSettings,
     /// `None` outside of a cluster.
     pub peering: Option<Arc<PeerNetwork>>,

@@ -110,6 +110,17 @@ fn an_action_waits_with_a_limit_for_a_pool_that_is_declared_or_was_seen() {
 }
 
 #[test]
+fn a_pool_can_be_declared_and_withdrawn_while_the_node_runs() {
+    let mut bench = frontend(QueueConfig { pools: vec!["mac".to_owned()], ..config().queue });
+    assert!(refusal(&bench.submit_with(1, &[("pool", "gpu")])).is_some());
+    bench.tell(Event::Pools(vec!["gpu".to_owned()]));
+    assert_eq!(bench.submit_with(2, &[("pool", "gpu")]), [publish(2, Queued)]);
+    let mut effects = bench.tell(Event::Pools(vec!["mac".to_owned()]));
+    effects.extend(bench.tick_after(Duration::ZERO));
+    assert!(refusal(&effects).is_some(), "{effects:?}");
+}
+
+#[test]
 fn a_refusal_lists_what_the_cluster_offers() {
     let mut bench = frontend(QueueConfig { pools: vec!["mac".to_owned()], ..config().queue });
     bench.attach(P, offer(&["pool=small"]), 1);
