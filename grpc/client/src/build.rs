@@ -17,13 +17,10 @@ use proto::node::{
 use protocol::connection::GrpcConnection;
 use reports::{
     message_json::message_json,
-    summaries::{action_digest, cpu_ms, gaps_text, lookups, source, times},
+    summaries::{action_digest, cpu_ms, gaps_text, source, times},
 };
 use serde_json::{Value, json};
-use std::{
-    collections::{HashMap, HashSet},
-    time::Duration,
-};
+use std::{collections::HashSet, time::Duration};
 use tonic::{Code, Status};
 
 /// The arguments of `ringforge build`.
@@ -102,11 +99,7 @@ async fn list(
     let ListBuildsResponse { mut builds, gaps } = node.list_builds(request).await?.into_inner();
     builds.retain(|build| instance.as_ref().is_none_or(|name| *name == build.instance_name));
     builds.truncate(build_events::all_if_zero(count) as usize);
-    let mut invocations = events.list(count).await?;
-    let calls: HashMap<_, _> = builds.iter().map(|build| (&build.id, build)).collect();
-    for one in &mut invocations {
-        (one.cache_hits, one.cache_misses) = lookups(one, calls.get(&source(one).id).copied());
-    }
+    let invocations = events.list(count).await?;
     let json = json!({
         "builds": builds.iter().map(summary_json).collect::<Vec<_>>(),
         "invocations": build_events::list_json(&invocations),

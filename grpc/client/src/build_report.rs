@@ -1,7 +1,7 @@
 //! The texts of `ringforge build ID` for the node's report: failures, time and advice.
 
 use crate::{
-    node_client::identity::pages_url,
+    node_client::{credentials::with_scheme, identity::pages_url},
     output::{format_millis, paragraphs, table},
 };
 use base::text::{format_percent, hide_user, printable, shell_word};
@@ -76,8 +76,7 @@ pub(super) fn largest_parts(shares: &TimeShares) -> String {
 }
 
 pub(super) fn advice_text(invocation: &Invocation, node: &str) -> String {
-    let scheme = if node.contains("://") { "" } else { "grpc://" };
-    let pages = pages_url(&format!("{scheme}{}", hide_user(node)));
+    let pages = pages_url(&with_scheme(&hide_user(node)));
     let describe = |advice: &Advice| {
         let link = advice
             .link

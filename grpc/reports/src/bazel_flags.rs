@@ -3,7 +3,9 @@
 
 /// Bazel's default is the number of local CPUs, although remote actions and cache hits mostly wait.
 /// It still limits local actions by the local CPUs.
-const JOBS: u32 = 200;
+pub const JOBS: u64 = 200;
+/// Makes Bazel ask for persistent workers.
+pub const WORKERS_FLAG: &str = "--experimental_remote_mark_tool_inputs";
 
 /// Values appear as they are given, so the caller quotes them.
 #[derive(Debug, Default)]
@@ -72,8 +74,7 @@ impl BazelFlags {
         let flags = [
             Some(format!("--jobs={JOBS}")),
             self.compresses.then(|| "--remote_cache_compression".to_owned()),
-            self.has_persistent_workers
-                .then(|| "--experimental_remote_mark_tool_inputs".to_owned()),
+            self.has_persistent_workers.then(|| WORKERS_FLAG.to_owned()),
             flag("bes_upload_mode", self.sends_events_later.then_some("fully_async")),
         ];
         flags.into_iter().flatten().collect()

@@ -49,10 +49,9 @@ pub fn lookups(summary: &InvocationSummary, calls: Option<&BuildSummary>) -> (u6
     let at_node = calls.and_then(|calls| calls.counts.clone()).unwrap_or_default();
     let has_failed_tests_only = details(summary).exit_name == "TESTS_FAILED";
     match (summary.cache_hits, summary.cache_misses) {
-        _ if details(summary).runners.is_empty() && calls.is_some() => {
+        counts if counts == (0, 0) || details(summary).runners.is_empty() && calls.is_some() => {
             (at_node.hits, at_node.misses)
         }
-        (0, 0) => (at_node.hits, at_node.misses),
         (hits, misses) if summary.status() == Status::Succeeded || has_failed_tests_only => {
             (hits, misses)
         }

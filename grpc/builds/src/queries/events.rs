@@ -37,7 +37,10 @@ impl Builds {
         let count = if request.count == 0 { 100 } else { request.count.min(LISTED_MAX) };
         self.run(|this| async move {
             let filter = request.filter.unwrap_or_default();
-            let (invocations, gaps) = this.find_invocations(&filter, count).await?;
+            let (mut invocations, gaps) = this.find_invocations(&filter, count).await?;
+            if !this.is_from_peer {
+                this.join_calls(&mut invocations).await?;
+            }
             let unreachable_nodes = gaps.iter().map(|gap| gap.node.to_string()).collect();
             Ok(ListInvocationsResponse { invocations, unreachable_nodes })
         })

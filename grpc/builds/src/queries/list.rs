@@ -44,7 +44,7 @@ impl Builds {
     /// The newest `count` builds that match; at most 500.
     pub async fn list(&self, filter: InvocationFilter, count: u32) -> Result<BuildList, Status> {
         self.run(|this| async move {
-            let (invocations, mut gaps) = this.find_invocations(&filter, count + 1).await?;
+            let (mut invocations, mut gaps) = this.find_invocations(&filter, count + 1).await?;
             let mut others = Vec::new();
             if let Some(filter) = call_filter(&filter) {
                 let (found, missing) = this.find_builds(&filter, count + 1).await?;
@@ -53,15 +53,10 @@ impl Builds {
             }
             let is_cut = others.len() > count as usize;
             this.drop_builds_with_events(&mut others, &invocations).await?;
-            let ids: Vec<_> = invocations.iter().map(|one| source(one).id.clone()).collect();
-            let calls = match ids.is_empty() {
-                true => Vec::new(),
-                false => {
-                    this.find_builds(&CallFilter { ids, ..Default::default() }, count).await?.0
-                }
-            };
+            let calls = this.join_calls(&mut invocations).await?;
+            let rows = invocations.into_iter().zip(calls);
             let mut builds: Vec<_> =
-                invocations.into_iter().map(|one| Row::with_events(one, &calls)).collect();
+                rows.map(|(one, calls)| Row::with_events(one, calls)).collect();
             builds.extend(others.iter().map(|one| Row::without_events(&one.summary)));
             builds.sort_by_key(|row| Reverse(row.started_ms));
             let has_more = is_cut || builds.len() > count as usize;
@@ -71,6 +66,29 @@ impl Builds {
             Ok(BuildList { builds, has_more, unreachable_nodes })
         })
         .await
+    }
+
+    /// Returns the calls of each invocation, and gives it the hits and misses of its report.
+    pub(super) async fn join_calls(
+        &self,
+        invocations: &mut [InvocationSummary],
+    ) -> Result<Vec<Option<BuildSummary>>, Status> {
+        if invocations.is_empty() {
+            return Ok(Vec::new());
+        }
+        let ids = invocations.iter().map(|one| source(one).id.clone()).collect();
+        let filter = CallFilter { ids, ..CallFilter::default() };
+        let (builds, _) = self.find_builds(&filter, invocations.len() as u32).await?;
+        let join = |one: &mut InvocationSummary| {
+            let all = builds.iter().map(|build| &build.summary);
+            // `--bes_instance_name` may put the events in another instance than the calls.
+            let own = all
+                .filter(|build| build.id == source(one).id)
+                .min_by_key(|build| build.instance_name != source(one).instance_name);
+            (one.cache_hits, one.cache_misses) = lookups(one, own);
+            own.cloned()
+        };
+        Ok(invocations.iter_mut().map(join).collect())
     }
 
     /// The filter or the end of the page may have left their events out of `listed`.
@@ -127,15 +145,10 @@ impl Row {
         }
     }
 
-    fn with_events(summary: InvocationSummary, calls: &[RecordedBuild]) -> Self {
+    fn with_events(summary: InvocationSummary, calls: Option<BuildSummary>) -> Self {
         let status = Some(summary.status().as_str_name());
         let source = source(&summary).clone();
-        // `--bes_instance_name` may put the events in another instance than the calls.
-        let own_calls =
-            calls.iter().map(|build| &build.summary).filter(|build| build.id == source.id);
-        let own_calls = own_calls.min_by_key(|build| build.instance_name != source.instance_name);
-        let row = own_calls.map(Self::without_events).unwrap_or_default();
-        let (hits, misses) = lookups(&summary, own_calls);
+        let row = calls.as_ref().map(Self::without_events).unwrap_or_default();
         let details = summary.details.unwrap_or_default();
         Self {
             id: source.id,
@@ -149,8 +162,8 @@ impl Row {
             commit: details.commit,
             started_ms: details.started_ms,
             duration_ms: summary.duration_ms,
-            hits,
-            misses,
+            hits: summary.cache_hits,
+            misses: summary.cache_misses,
             ..row
         }
     }

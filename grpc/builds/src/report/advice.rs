@@ -8,7 +8,10 @@ use proto::node::{
     InvocationDetails, MissCause, TimeEvidence, TimeShares, advice::Kind,
     miss_cause::Kind as CauseKind,
 };
-use reports::summaries::details;
+use reports::{
+    bazel_flags::{JOBS, WORKERS_FLAG},
+    summaries::details,
+};
 use std::{cmp::Reverse, time::Duration};
 use tokio::time::timeout;
 
@@ -17,8 +20,6 @@ const SAVED_DIVISOR: u64 = 10;
 const SAVED_MS_MIN: u64 = 1000;
 /// How long a report waits for the scheduler, and for the causes of misses.
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
-/// As `login` sets it.
-const JOBS_MIN: u64 = 200;
 /// Longer uploads are limited by the line, and then more at a time do not help.
 const UPLOAD_ROUND_TRIPS_MAX: u64 = 4;
 /// Nearer to the node, uploads wait for the client's CPUs, and more at a time do not help either.
@@ -31,7 +32,6 @@ const SHARDS_MAX: usize = 50;
 const CONSOLE: &str = "#console";
 const TIMELINE: &str = "#timeline";
 const STRICT_FLAG: &str = "--incompatible_strict_action_env";
-const WORKERS_FLAG: &str = "--experimental_remote_mark_tool_inputs";
 
 /// What is known about a build and its farm.
 #[derive(Default)]
@@ -267,16 +267,24 @@ impl Facts {
             time(job_limit_ms),
             format_count(self.slots),
         );
-        let line = format!("build --jobs={}", JOBS_MIN.max(self.slots));
+        let line = format!("build --jobs={}", JOBS.max(self.slots));
         let texts = ["Run more jobs", &text, &line, TIMELINE];
         Some(advice(Kind::Jobs, job_limit_ms.min(self.saved_ms_max(self.slots)), texts))
     }
 
     fn more_slots(&self) -> Option<Advice> {
         let wanted = self.evidence.concurrent_actions;
+        let farm = match self.slots {
+            0 => String::new(),
+            slots if slots < wanted => format!(", and the farm now has {}", format_count(slots)),
+            slots => format!(
+                ". The farm now has {}, so it has grown since, or other work or memory limited it",
+                format_count(slots)
+            ),
+        };
         let text = format!(
-            "The build waited {} for slots. It could have used up to {} at a time, besides those \
-             of other builds. An operator can add a machine.",
+            "The build waited {} for slots. It could have used up to {} at a time{farm}. An \
+             operator can add a machine.",
             time(self.shares.queue_ms),
             format_count(wanted),
         );

@@ -93,7 +93,24 @@ impl Workspace {
         let failures = events["failures"].as_array().unwrap().iter();
         let misses = count("local") + failures.filter(|it| it["mnemonic"] != "").count() as u64;
         assert_eq!(recorded, [count("remote cache hit"), misses], "{output}\n{summary}");
+        self.check_lists(summary);
         (events, self.page(&format!("/build/{id}")))
+    }
+
+    /// The list has the counts of a build's report, and the trends have their sums.
+    fn check_lists(&self, summary: &Value) {
+        let json = |arguments| serde_json::from_str::<Value>(&self.ringforge(arguments)).unwrap();
+        let (list, trends) = (json(&["--json", "--count=0"]), json(&["--json", "--trends"]));
+        let listed = list["invocations"].as_array().unwrap();
+        let own = listed.iter().find(|it| it["source"]["id"] == summary["source"]["id"]).unwrap();
+        for count in ["cache_hits", "cache_misses"] {
+            assert_eq!(own[count], summary[count], "{count}: {own}");
+            let is_ended = |it: &&Value| it["status"] == "SUCCEEDED" || it["status"] == "FAILED";
+            let number = |it: &Value| it[count].as_u64().unwrap();
+            let of_builds: u64 = listed.iter().filter(is_ended).map(number).sum();
+            let of_days: u64 = trends["days"].as_array().unwrap().iter().map(number).sum();
+            assert_eq!(of_days, of_builds, "{count}: {trends}");
+        }
     }
 
     fn ringforge(&self, arguments: &[&str]) -> String {
