@@ -43,9 +43,8 @@ pinned: true
 #   cache      = no execution: a non-root user without capabilities. Passes the "restricted" Pod
 #                Security Standard.
 #   userns     = a user namespace with six capabilities and this chart's seccomp profile. Needs
-#                Kubernetes 1.33 and the profile on each machine (see seccomp). Prefer it for
-#                execution, unless actions have thousands of inputs, which the node must copy for
-#                each action.
+#                Kubernetes 1.33 and the profile on each machine (see seccomp). It has no overlay,
+#                so each busy slot has its own copy of the inputs.
 #   privileged = a privileged container. Works wherever privileged pods are admitted.
 access: auto
 # Additional capabilities for `userns`. Ubuntu 24.04 needs SYS_ADMIN, which applies only inside the

@@ -170,7 +170,6 @@ write_entries() { # POD COUNT
 is_balanced() {
   local pod
   for pod in ringforge-{0..5}; do pod_metric_is "$pod" cluster_previous_epochs 0 || return; done
-  "$binary" cluster --node "$(service):8980" | awk '/^ringforge-/ { print }'
 }
 
 # The machine has one kubelet, so its zone is changed before each pod starts.
