@@ -58,11 +58,14 @@ scenario_production() {
   step "production: a live setting and a new pool apply without a restart"
   lives=$(pod_lives "${pods[@]}")
   values+=(--set config.server.connections_max=5000,executorGroups.gpu.poolOnly=true,executorGroups.gpu.replicas=0)
+  values+=(--set 'config.auth.grants={role:admin * all,role:guest * read}')
   upgrade_release "${values[@]}"
   for pod in "${pods[@]}"; do eventually pod_metric_is "$pod" connections_max 5000; done
+  # The values alone decide the grants.
+  jq -e '.grants == null' "$state/volumes/$namespace/data-ringforge-0/team/tokens.shared"
   eventually pod_metric_is ringforge-0 'pool_demand{pool="gpu"}' 0
   step "production: invite, revoke and renew work on any storage pod, without a restart"
-  alice=$(in_pod ringforge-1 invite alice)
+  alice=$(in_pod ringforge-1 invite alice --role guest)
   eventually as_person alice login "$alice"
   for pod in "${pods[@]}"; do eventually token_is "$pod" "$alice" 200; done
   in_pod ringforge-2 revoke alice

@@ -397,7 +397,7 @@ scenario_stuck_upgrade() {
   create_volume data-ringforge-0 20Gi
   install_earlier_chart $stuck_release
   eventually pod_is_stuck
-  upgrade_release
+  upgrade_release --reset-values
   test_release
   uninstall_release
 }

@@ -68,6 +68,11 @@ pub fn local_config() -> Option<PathBuf> {
     (is_trusted && file.try_exists().unwrap_or(true)).then_some(file)
 }
 
+/// Whether the file is in the volume of a ConfigMap or Secret, which has the link `..data`.
+pub fn is_from_kubernetes(file: &Path) -> bool {
+    file.with_file_name("..data").is_symlink()
+}
+
 /// Flags of `serve` that override settings.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct SettingsFlags {

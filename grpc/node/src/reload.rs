@@ -12,19 +12,17 @@ use anyhow::Context;
 use base::settings::seeds::Seed;
 use cache::LiveSettings;
 use cluster::Membership;
-use config::{NodeSettings, SettingDifference, SettingsArguments};
+use config::{NodeSettings, SettingDifference, SettingsArguments, arguments::is_from_kubernetes};
 use net::{tls::file_changes::FileWatcher, transport::ConnectionBalancer};
 use replication::CopyRate;
 use server::{metrics::SettingsReloads, services::ServiceContext};
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{signal::unix::Signal, sync::watch, task::LocalSet};
 
-/// Watches a configuration file in the volume of a ConfigMap or Secret, which has the link
-/// `..data`. Kubernetes replaces such a file whole and sends no signal. Any other file may be in
-/// the middle of an edit.
+/// Kubernetes replaces a file whole, and sends no signal. Any other file may be in the middle of an
+/// edit, and is not watched.
 pub(crate) fn watch_config_map(arguments: &SettingsArguments) -> FileWatcher {
-    let files = arguments.config.iter();
-    FileWatcher::new(files.filter(|file| file.with_file_name("..data").is_symlink()))
+    FileWatcher::new(arguments.config.iter().filter(|file| is_from_kubernetes(file)))
 }
 
 /// What a reload reads, and what starts it.

@@ -9,7 +9,7 @@
 
 use crate::joined::{Exchange, Machines, machine_list::MachineList};
 use cluster::ClusterPeers;
-use config::{NodeSettings, grants::Grant};
+use config::{NodeSettings, arguments::is_from_kubernetes, grants::Grant};
 use net::auth::{
     Authenticator,
     shared_state::{Machine, SharedState},
@@ -103,6 +103,10 @@ impl JoinedNode {
 
     /// Records how they differ from those of the last call. It writes two small files.
     fn note_grants(&self, configured: &[Grant]) {
+        // All pods get the same grants. A shared one could outlive its removal from the values.
+        if self.config_file.as_deref().is_some_and(is_from_kubernetes) {
+            return;
+        }
         match self.machines.file.note_grants(configured) {
             Ok(state) => self.authenticator.merge_shared_state(&state),
             Err(error) => tracing::error!(error = format!("{error:#}"), "can't share the grants"),
