@@ -97,7 +97,8 @@ gossipPort: 7946
 
 # TLS, roles and invitations, as `ringforge init` sets them up. `ringforge invite`, `revoke` and
 # `renew` then work through `kubectl exec`. The chart's Job creates the CA in the Secret NAME-team,
-# and the storage nodes keep the tokens on their volumes.
+# and the storage nodes keep the tokens on their volumes. The roles admin, ci, developer and reader
+# are added to config.auth.grants, unless it defines them.
 team:
   enabled: false
   # DNS names and addresses by which clients outside the cluster reach the nodes. Invitations
@@ -237,7 +238,8 @@ autoscaling:
 #   replicas, autoscaling, storage
 #                 As at the top level, but not inherited. The default is one node on an emptyDir.
 #   disruptionBudget.maxUnavailable
-#                 How many of its nodes an upgrade or a drain of machines may stop at once (33%).
+#                 How many of its nodes an upgrade or a drain of machines may stop at once (33%,
+#                 rounded up).
 #   config, image, seccomp
 #                 Override single keys of the top-level values. config.store.bytes_max is not
 #                 inherited.

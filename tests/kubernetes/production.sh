@@ -58,12 +58,18 @@ scenario_production() {
   step "production: a live setting and a new pool apply without a restart"
   lives=$(pod_lives "${pods[@]}")
   values+=(--set config.server.connections_max=5000,executorGroups.gpu.poolOnly=true,executorGroups.gpu.replicas=0)
-  values+=(--set 'config.auth.grants={role:admin * all,role:guest * read}')
+  values+=(--set 'config.auth.grants={role:guest * read}')
   upgrade_release "${values[@]}"
   for pod in "${pods[@]}"; do eventually pod_metric_is "$pod" connections_max 5000; done
   # The values alone decide the grants.
   jq -e '.grants == null' "$state/volumes/$namespace/data-ringforge-0/team/tokens.shared"
   eventually pod_metric_is ringforge-0 'pool_demand{pool="gpu"}' 0
+  step "production: a wrong live setting fails the upgrade, and changes nothing"
+  if helm upgrade ringforge "$chart" "${values[@]}" --set 'config.auth.grants={role:guest * raed}'; then
+    fail "the upgrade succeeded"
+  fi
+  kubectl logs -l app.kubernetes.io/component=check | grep raed
+  expect "$(kubectl get configmaps -o yaml | grep -c raed)" 0
   step "production: invite, revoke and renew work on any storage pod, without a restart"
   alice=$(in_pod ringforge-1 invite alice --role guest)
   eventually as_person alice login "$alice"
@@ -84,10 +90,22 @@ scenario_production() {
   eventually kubectl wait --for condition=Ready pod/ringforge-0
   token_is ringforge-0 "$admin" 200
   token_is ringforge-0 "$alice" 401
+  step "production: the loss of the team's Secret stops a rollout, until the Secret is restored"
+  kubectl get secret ringforge-team -o json | jq '.metadata |= {name}' >"$state/backup.json"
+  kubectl delete secret ringforge-team
+  helm upgrade ringforge "$chart" "${values[@]}" --set config.server.streams_max=512
+  eventually refuses_the_ca ringforge-2
+  as_person admin status
+  kubectl apply -f "$state/backup.json"
+  wait_for_group ringforge
+  kubectl delete pod ringforge-default-0
+  wait_for_group ringforge-default
+  as_person admin run --platform "container-image=$action_image" -- /bin/echo restored
   uninstall_release
   rm -r /var/lib/kubelet/seccomp/ringforge
 }
 
+refuses_the_ca() { grep 'another CA' <<<"$(kubectl logs "$1" -c ringforge-team)"; } # POD
 token_is() { [[ $(http_status "$1" "$2") == "$3" ]]; } # POD INVITATION STATUS
 
 # Installs or upgrades as GitOps tools do.

@@ -13,9 +13,13 @@ image: {{ include "ringforge.image" . | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 command: [ringforge, kubernetes]
 terminationMessagePolicy: FallbackToLogsOnError
-# Equal, so that the pod can be Guaranteed.
 resources:
+  {{- if or (include "ringforge.hasOwnCpus" .) (include "ringforge.guaranteedCpus" .) }}
+  # Equal, so that the pod is Guaranteed.
   requests: {cpu: 100m, memory: 128Mi}
+  {{- else }}
+  requests: {cpu: 10m, memory: 32Mi}
+  {{- end }}
   limits: {cpu: 100m, memory: 128Mi}
 securityContext:
   {{- include "ringforge.securityContext" . | nindent 2 }}
@@ -76,7 +80,9 @@ securityContext:
 - name: ringforge-team
   secret:
     secretName: {{ include "ringforge.fullname" . }}-team
-    {{- if .Group }}
+    {{- if include "ringforge.hasOwnCertificate" . }}
+    items: [{{ if .Group }}{key: ca.pem, path: ca.pem}{{ else }}{key: token, path: token}{{ end }}]
+    {{- else if .Group }}
     # Only storage nodes get the CA's key.
     items: [{key: ca.pem, path: ca.pem}, {key: node.pem, path: node.pem}, {key: node.key, path: node.key}]
     {{- end }}

@@ -33,9 +33,16 @@
 {{- /* `ringforge invite` takes the port from this file. */ -}}
 {{- $_ := set $config.server "listen" (printf "%s:%v" $root.Values.listenAddress $root.Values.port) -}}
 {{- if eq (toString $config.server.pages) "auto" }}{{ $_ := set $config.server "pages" true }}{{ end -}}
-{{- /* Tokens of the operator's without grants may do everything, and keep that. */ -}}
-{{- if not (or $config.auth.grants $config.auth.tokens $config.auth.htpasswd $config.auth.jwks $config.tls.client_ca) -}}
-{{- $_ := set $config.auth "grants" (list "role:admin * all" "role:ci * read+write+execute" "role:developer * read+write_cas+execute" "role:reader * read") -}}
+{{- /* Each role that the values do not define. Without any grant, the operator's own credentials
+may do everything, and keep that. */ -}}
+{{- $grants := $config.auth.grants | default list -}}
+{{- if or $grants (not (or $config.auth.tokens $config.auth.htpasswd $config.auth.jwks $config.tls.client_ca)) -}}
+{{- range $role, $permissions := dict "admin" "all" "ci" "read+write+execute" "developer" "read+write_cas+execute" "reader" "read" -}}
+{{- if not (regexMatch (printf `(?m)^\s*role:%s\s` $role) (join "\n" $grants)) -}}
+{{- $grants = append $grants (printf "role:%s * %s" $role $permissions) -}}
+{{- end -}}
+{{- end -}}
+{{- $_ := set $config.auth "grants" $grants -}}
 {{- end -}}
 {{- $_ := set $config.auth "tokens" (printf "%s/tokens" $directory) -}}
 {{- end -}}

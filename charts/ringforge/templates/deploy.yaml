@@ -20,37 +20,18 @@ hook, because Helm and Argo CD run those only after the pods are ready. */ -}}
 {{- $root := index . 0 }}
 metadata:
   labels:
-    {{- include "ringforge.labels" $root | nindent 4 }}
-    app.kubernetes.io/component: deploy
-    # A sidecar would keep the Job from ending.
-    sidecar.istio.io/inject: "false"
+    {{- include "ringforge.jobLabels" (list $root "deploy") | nindent 4 }}
   annotations:
     linkerd.io/inject: disabled
 spec:
   restartPolicy: OnFailure
   serviceAccountName: {{ include "ringforge.fullname" $root }}-deploy
-  enableServiceLinks: false
-  {{- with include "ringforge.imagePullSecrets" $root }}
-  {{- . | nindent 2 }}
-  {{- end }}
-  {{- with $root.Values.nodeSelector }}
-  nodeSelector: {{ toJson . }}
-  {{- end }}
-  {{- with $root.Values.tolerations }}
-  tolerations: {{ toJson . }}
-  {{- end }}
+  {{- include "ringforge.jobPod" $root | nindent 2 }}
   containers:
     - name: deploy
-      image: {{ include "ringforge.image" $root | quote }}
-      imagePullPolicy: {{ $root.Values.image.pullPolicy }}
       command: [ringforge, kubernetes, deploy]
       args: {{ index . 1 | toJson }}
-      terminationMessagePolicy: FallbackToLogsOnError
-      resources:
-        requests: {cpu: 10m, memory: 64Mi}
-        limits: {cpu: "1", memory: 512Mi}
-      securityContext:
-        {{- include "ringforge.clientSecurityContext" $root | nindent 8 }}
+      {{- include "ringforge.jobContainer" $root | nindent 6 }}
 {{- end }}
 
 {{- if or $secrets $groups }}

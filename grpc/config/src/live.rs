@@ -50,6 +50,13 @@ pub struct SettingDifference {
     pub is_live: bool,
 }
 
+impl SettingsError {
+    /// Whether it is a wrong value of a live setting.
+    pub fn is_of_live_setting(&self) -> bool {
+        matches!(self, Self::BadValue { key, .. } if LIVE_SETTINGS.contains(&key.as_str()))
+    }
+}
+
 impl NodeSettings {
     /// Whether a node with these settings can change this one. Outside of a cluster, the pools
     /// decide whether it has a queue.

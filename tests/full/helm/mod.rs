@@ -96,7 +96,7 @@ fn impossible_values_are_refused_with_a_reason() {
 #[test]
 fn an_image_may_be_named_by_its_digest() {
     let text = template("", &["image.repository=r.example/cache@sha256:0123"]).unwrap();
-    assert_eq!(text.matches("image: \"r.example/cache@sha256:0123\"\n").count(), 2, "{text}");
+    assert_eq!(text.matches("image: \"r.example/cache@sha256:0123\"\n").count(), 3, "{text}");
 }
 
 #[test]
@@ -160,8 +160,9 @@ fn a_cache_passes_the_pod_security_standard_restricted() {
         let test = &rendered.find("Pod")["spec"];
         assert_eq!(restricted_violations(test), [""; 0], "{values}");
     }
-    let job = &RenderedChart::of("production").find("Job")["spec"]["template"]["spec"];
-    assert_eq!(restricted_violations(job), [""; 0]);
+    for job in RenderedChart::of("production").all("Job") {
+        assert_eq!(restricted_violations(&job["spec"]["template"]["spec"]), [""; 0]);
+    }
     for values in ["actions", "executors", "host"] {
         assert!(!restricted_violations(&RenderedChart::of(values).pod()).is_empty(), "{values}");
     }
@@ -204,7 +205,7 @@ fn several_nodes_are_one_cluster_whose_secret_stays() {
     let reference = &variable("RINGFORGE__CLUSTER__SECRET")["valueFrom"]["secretKeyRef"];
     assert_eq!(reference["name"], name);
     assert_eq!(variable("RINGFORGE__CLUSTER__SHARE")["value"], "true");
-    assert!(!template("", &[]).unwrap().contains("kind: Job"), "one node has no peers");
+    assert!(!template("", &[]).unwrap().contains("kind: Role"), "one node has no peers");
     let apart = template("", &["replicas=3", "config.cluster.share=false"]).unwrap();
     assert!(apart.contains("{name: RINGFORGE__CLUSTER__SHARE, value: \"false\"}"), "{apart}");
     let own = ["replicas=3", "env[0].name=RINGFORGE__CLUSTER__SHARE", "env[0].value=no"];

@@ -67,7 +67,7 @@ impl RenderedChart {
     }
 
     /// All objects of a kind.
-    fn all(&self, kind: &str) -> impl Iterator<Item = Value> {
+    pub(crate) fn all(&self, kind: &str) -> impl Iterator<Item = Value> {
         let documents = self.text.split("\n---").map(|part| part.trim_start_matches('-'));
         let parsed = documents.filter_map(|text| serde_saphyr::from_str::<Value>(text).ok());
         parsed.filter(move |document| document["kind"] == kind)

@@ -1,6 +1,8 @@
-//! The files that the init container of a team's pod prepares, and the commands that use them.
+//! A release with `team`: its roles, the hook, and the files that the init container prepares.
 
+use crate::helm::render::{RenderedChart, template};
 use ringforge_tests::{assert_contains, binary};
+use serde_json::Value;
 use std::{fs, process::Command};
 use tempfile::TempDir;
 
@@ -85,4 +87,60 @@ fn the_tokens_of_the_operator_apply_until_they_are_revoked_or_unlinked() {
     pod.command("revoke admin");
     assert!(!pod.command("members").contains("\nadmin "));
     pod.command("invite admin --role admin");
+}
+
+#[test]
+fn a_storage_node_accepts_another_ca_only_when_the_operator_confirms_it() {
+    let pod = Pod::new();
+    pod.start("").unwrap();
+    let first = pod.read("team/ca.pem");
+    fs::remove_dir_all(pod.0.path().join("secret")).unwrap();
+    pod.run("init --host other.example --directory secret").unwrap();
+    assert_contains(&pod.start("").unwrap_err(), &["another CA", "restore"]);
+    assert_eq!(pod.read("team/ca.pem"), first);
+    pod.write("secret/replace", "yes");
+    pod.start("--host other.example").unwrap();
+    assert_eq!(pod.read("team/ca.pem"), pod.read("secret/ca.pem"));
+}
+
+#[test]
+fn the_roles_of_init_stay_unless_the_values_define_them() {
+    let pod = Pod::new();
+    let grants = |text: &str| {
+        let config: Value = serde_saphyr::from_str(text).unwrap();
+        serde_json::from_value::<Vec<String>>(config["auth"]["grants"].clone()).unwrap()
+    };
+    let roles = grants(&pod.read("secret/config.yaml"));
+    let own = |grant: &str, kept: &[String]| [&[grant.to_owned()], kept].concat();
+    for (set, expected) in [
+        ("replicas=1", roles.clone()),
+        ("config.auth.grants={role:ci-arm * read}", own("role:ci-arm * read", &roles)),
+        ("config.auth.grants={role:admin a all}", own("role:admin a all", &roles[1..])),
+        ("config.auth.tokens=/own", Vec::new()),
+    ] {
+        let chart = RenderedChart::from_text(template("", &["team.enabled=true", set]).unwrap());
+        assert_eq!(grants(&chart.configuration()), expected, "{set}");
+    }
+}
+
+#[test]
+fn the_hook_refuses_a_wrong_live_setting_of_any_group() {
+    let pod = Pod::new();
+    for (set, error) in [
+        ("config.log.level=debug", None),
+        ("config.auth.grants={role:ci * raed}", Some("raed")),
+        ("executorGroups.default.config.store.lease=5parsecs", Some("store.lease")),
+    ] {
+        let chart = RenderedChart::from_text(template("production", &[set]).unwrap());
+        let hook = chart.all("Job").find(|job| job["metadata"]["annotations"].is_object()).unwrap();
+        for index in 0..2 {
+            let annotations = &hook["spec"]["template"]["metadata"]["annotations"];
+            let text = annotations[format!("ringforge/config-{index}")].as_str().unwrap();
+            pod.write(&format!("{index}.yaml"), text);
+        }
+        match (pod.run("kubernetes check 0.yaml 1.yaml"), error) {
+            (Err(message), Some(error)) => assert_contains(&message, &[error]),
+            (outcome, _) => assert!(outcome.is_ok() && error.is_none(), "{set}: {outcome:?}"),
+        }
+    }
 }

@@ -5,6 +5,7 @@ use crate::ingest::{
     command_line::{
         is_starlark_flag, join_values, restart_reason, starlark_flags, typed_arguments,
     },
+    console_facts::{discard_cause, runner_counts, test_count},
     fields::{
         DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, shorten, time_ms,
     },
@@ -318,16 +319,8 @@ impl Converted<'_> {
         if text.is_empty() {
             return;
         }
-        // Bazel 4 counts its processes only on the console.
-        let counts = [" processes: ", " process: "].iter().find_map(|mark| {
-            let (before, counts) = text.rsplit_once(mark)?;
-            before.rsplit('\n').next()?.contains("INFO: ").then(|| counts.split('.').next())?
-        });
-        if let Some(counts) = counts {
-            self.add_runners(counts.split(", ").filter_map(|count| {
-                let (count, name) = count.split_once(' ')?;
-                Some((name, count.parse::<u32>().ok()?.into()))
-            }));
+        if let Some(counts) = runner_counts(text) {
+            self.add_runners(counts);
         }
         if let Some(test_count) = test_count(text) {
             self.add_details(InvocationDetails { test_count, ..Default::default() });
@@ -491,19 +484,6 @@ impl Converted<'_> {
             InvocationTarget { is_test: true, attempt_count: 1, ..target(&id.label, status) };
         self.add_with_data(Content::Target(test), attempt.encode_to_vec());
     }
-}
-
-/// A test that fails to build has no event as a test, so only the console has the total.
-fn test_count(console: &str) -> Option<u64> {
-    let words: Vec<&str> = console.rsplit_once("Executed ")?.1.split(' ').take(5).collect();
-    let [_, "out", "of", total, "test:" | "tests:"] = words[..] else { return None };
-    total.parse::<u32>().ok().map(u64::from)
-}
-
-/// As in "Build option --define has changed, discarding analysis cache".
-fn discard_cause(console: &str) -> Option<&str> {
-    let line = console.split_once(", discarding analysis cache")?.0.rsplit('\n').next()?;
-    line.get(line.find("Build option").or_else(|| line.find("--discard_analysis_cache"))?..)
 }
 
 fn target(label: &str, status: Status) -> InvocationTarget {

@@ -8,6 +8,7 @@
 
 mod ci;
 mod command_line;
+mod console_facts;
 mod convert;
 pub(crate) mod fields;
 mod resumed;

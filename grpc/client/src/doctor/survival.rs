@@ -35,7 +35,7 @@ fn report_settings(findings: &mut Findings, nodes: &Nodes<'_>) {
     for error in errors.into_iter().filter(|error| !error.is_empty()) {
         let refusing = names(nodes, |facts| facts.reload_error == *error);
         let text = format!("{refusing} refused the new configuration: {error}");
-        findings.error("settings", text, "correct it: until then no change of it applies");
+        findings.error("settings", text, "correct it: no change applies, and a restart may fail");
     }
     let grants: BTreeSet<&String> = nodes.values().flat_map(|facts| &facts.grants).collect();
     for grant in grants {

@@ -1,4 +1,4 @@
-//! `ringforge kubernetes`: what the Job and the init containers of the Helm chart run. A node
+//! `ringforge kubernetes`: what the Jobs and the init containers of the Helm chart run. A node
 //! itself never calls the Kubernetes API. See `docs/plan/0028-helm-chart.md`.
 
 mod api;
@@ -9,12 +9,21 @@ mod team_files;
 use crate::kubernetes::{api::Api, secrets::SecretsArguments, team_files::TeamArguments};
 use anyhow::{Context, ensure};
 use client::{node_client::block_on, output};
-use std::{fs, path::PathBuf};
+use config::{NodeSettings, SettingsFlags};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KubernetesCommand {
     /// Create the Secrets that are missing, and then restart outdated executors in batches
     Deploy(DeployArguments),
+    /// Check the live settings in configuration files, before an upgrade applies them
+    Check {
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
     /// Write the zone of a machine to a file
     Zone(ZoneArguments),
     /// Prepare the certificate and the tokens of a pod
@@ -54,10 +63,22 @@ impl KubernetesCommand {
                 secrets::create_missing(&api, &arguments.secrets).await?;
                 restarts::restart_outdated(&api, &arguments.restart).await
             }),
+            Self::Check { files } => files.iter().try_for_each(|file| check_live_settings(file)),
             Self::Zone(arguments) => block_on(write_zone(arguments)),
             Self::Team(arguments) => team_files::prepare(arguments),
         }
     }
+}
+
+/// No pod restarts for these, so no rollout would stop at a wrong one. The others may depend on a
+/// pod's environment.
+fn check_live_settings(file: &Path) -> anyhow::Result<()> {
+    let loaded = NodeSettings::load(Some(file), SettingsFlags::default(), std::iter::empty());
+    let errors = loaded.err().into_iter().flat_map(|errors| errors.all);
+    let errors: Vec<_> =
+        errors.filter(|it| it.is_of_live_setting()).map(|it| it.to_string()).collect();
+    ensure!(errors.is_empty(), "{}", errors.join("\n"));
+    Ok(())
 }
 
 async fn write_zone(arguments: &ZoneArguments) -> anyhow::Result<()> {

@@ -46,12 +46,12 @@ pub(super) async fn create_missing(api: &Api, arguments: &SecretsArguments) -> a
 }
 
 async fn create(api: &Api, name: &str, values: Value) -> anyhow::Result<()> {
-    // Argo CD would prune an object with the release's labels that it has not rendered.
+    // Argo CD would prune an object with the release's labels that it has not rendered. Kubelets
+    // would keep an immutable one in their caches after it was restored.
     let secret = json!({
         "apiVersion": "v1",
         "kind": "Secret",
         "metadata": {"name": name},
-        "immutable": true,
         "stringData": values,
     });
     let path = format!("api/v1/namespaces/{}/secrets", api.namespace);

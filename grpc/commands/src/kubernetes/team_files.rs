@@ -2,7 +2,7 @@
 //! pod, and keeps what the node has written since: its renewed certificate, and the tokens.
 
 use crate::kubernetes::secrets::TEST_TOKEN_KEY;
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use client::private_files::{create_private_directory, rewrite_file};
 use net::{
     auth::{TokenLine, shared_file::SharedFile, shared_state::SharedState},
@@ -17,6 +17,8 @@ use std::{
 };
 
 const TEST_TOKEN_NAME: &str = "helm-test";
+/// The key of the Secret with which an operator confirms a new CA.
+const REPLACE_KEY: &str = "replace";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct TeamArguments {
@@ -42,7 +44,7 @@ pub(super) fn prepare(arguments: &TeamArguments) -> anyhow::Result<()> {
     create_private_directory(directory)?;
     let shared = SharedFile::beside(&directory.join("tokens"));
     take_ownership(directory, &shared)?;
-    if secret.join("ca.pem").exists() {
+    if secret.join("node.pem").exists() {
         copy_certificates(secret, directory)?;
         add_hosts(directory, host)?;
     }
@@ -90,6 +92,11 @@ fn copy_certificates(secret: &Path, directory: &Path) -> anyhow::Result<()> {
     if read(&directory.join("ca.pem")).ok() == Some(read(&secret.join("ca.pem"))?) {
         return Ok(());
     }
+    ensure!(
+        !directory.join(CA_KEY_FILE).exists() || secret.join(REPLACE_KEY).exists(),
+        "the Secret NAME-team has another CA than this volume, so all logins would end: restore \
+         that Secret from its backup, or give it the key `{REPLACE_KEY}` to accept the new CA"
+    );
     let names = [CA_KEY_FILE, "node.key", "node.pem", "ca.pem"].into_iter();
     names
         .filter(|name| secret.join(name).exists())
@@ -110,7 +117,7 @@ fn add_hosts(directory: &Path, hosts: &[String]) -> anyhow::Result<()> {
     let issued = PrivateCa::open(&chain, &directory.join(CA_KEY_FILE), now)?.issue(&request, now);
     let issued = issued.context(
         "team.hosts may gain only private addresses, and subdomains of the hosts at the \
-         installation; for another name, bring your own certificate in tlsSecret",
+         installation; another name needs a new CA or tlsSecret, as docs/kubernetes.md describes",
     )?;
     rewrite_file(&chain, &issued)
 }

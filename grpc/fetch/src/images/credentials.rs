@@ -18,8 +18,6 @@ use std::{collections::BTreeMap, path::Path};
 
 /// With this user name, the password is an identity token.
 const TOKEN_USER: &str = "<token>";
-/// The key under which Docker keeps the login for Docker Hub.
-const HUB_SERVER: &str = "https://index.docker.io/v1/";
 
 #[derive(Deserialize)]
 struct ConfigFile {
@@ -85,7 +83,6 @@ pub fn find_login(file: &Path, host: &str, repository: &str) -> anyhow::Result<L
         }
         // `docker login` leaves an empty entry under the key that it gave to the helper.
         Some((_, key, _)) => key,
-        None if canonical_registry(host) == canonical_registry("docker.io") => HUB_SERVER.into(),
         None => host.to_owned(),
     };
     let own = config.helpers.into_iter().flatten().filter(|(key, _)| rank(key).is_some());
@@ -232,7 +229,7 @@ mod tests {
     #[test]
     fn a_host_without_a_password_gets_its_helper() {
         let config = json!({
-            "auths": {"https://url.example": {}, "own.example": {"auth": "bWU6cA"}},
+            "auths": {"https://localhost/v1/": {}, "own.example": {"auth": "bWU6cA"}},
             "credHelpers": {"r.example": "cloud", "own.example": "cloud", "plain.example": ""},
             "credsStore": "all",
         });
@@ -240,9 +237,8 @@ mod tests {
             ("r.example/a", "helper cloud r.example"),
             ("own.example/a", "me p"),
             ("plain.example/a", "anonymous"),
-            ("url.example/a", "helper all https://url.example"),
+            ("localhost/a", "helper all https://localhost/v1/"),
             ("other.example:5000/a", "helper all other.example:5000"),
-            ("registry-1.docker.io/library/debian", &format!("helper all {HUB_SERVER}")),
         ] {
             assert_eq!(find(&config, image), expected, "{image}");
         }
