@@ -13,6 +13,7 @@ pub(crate) mod log;
 mod profile_tests;
 pub(crate) mod ranges;
 pub mod summary;
+mod sweep;
 pub(crate) mod target_index;
 pub(crate) mod targets;
 mod time_shares;

@@ -82,6 +82,20 @@ fn each_moment_counts_once_for_what_the_build_waited_for() {
             200,
             "start 2, analysis 3, unknown 6",
         ),
+        // The failure of "b" has cancelled the critical path.
+        (
+            vec![
+                (CALL, "execute remotely", 1, 4, 10),
+                critical[0],
+                critical[1],
+                (CALL, "execute remotely", 2, 4, 9),
+                (QUEUE, "", 2, 4, 6),
+                (REMOTE, "", 2, 6, 9),
+                (ACTION, "b", 2, 4, 9),
+            ],
+            200,
+            "start 2, analysis 3, queue 2, execution 3, unknown 1",
+        ),
         // Dynamic execution runs its commands on other threads.
         (
             vec![critical[0], critical[1], (REMOTE, "", 2, 4, 10)],

@@ -1,15 +1,11 @@
-//! Divides the wall time of a build by what it waited for. Each moment counts once:
-//!
-//! 1. While an action of the critical path is in progress, for what that action is doing.
-//! 2. Before that path, for fetching or analysis while those last. If they outlast the path, it has
-//!    delayed nothing, and they come first.
-//! 3. While all jobs are taken and no action queues, for the client's limits.
-//! 4. While other actions are in progress, in equal parts for what each is doing.
-//! 5. Otherwise for the phase that Bazel is in.
-//!
-//! All times here are microseconds since the profile began, so Bazel's launch is negative.
+//! Collects the spans of a profile from which `sweep.rs` divides the wall time of a build, and the
+//! evidence for advice. All times are microseconds since the profile began, so Bazel's launch is
+//! negative.
 
-use super::timeline::TraceEvent;
+use super::{
+    sweep::{Activity, Edge, Phases, SpanKind, Sweep, millis},
+    timeline::TraceEvent,
+};
 use foldhash::{HashMap, quality::FixedState};
 use proto::node::{TimeEvidence, TimeShares};
 use std::{hash::BuildHasher, ops::Range};
@@ -23,43 +19,6 @@ const JVM_START_PERCENT: i64 = 70;
 const JVM_START_MAX: i64 = 5_000_000;
 /// Bazel omits the short spans of the server, so a shorter call may have none.
 const BARE_CALL_MAX: i64 = 100_000;
-/// If this part of the time has commands outside any action's thread, actions are not understood.
-const DETACHED_DIVISOR: f64 = 20.0;
-
-/// What a thread does. Of several spans that are open, the first in this order counts.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Activity {
-    /// Bazel's limit on the actions that upload concurrently.
-    Throttle,
-    Client,
-    Queue,
-    Transfer,
-    Execution,
-    Fetch,
-    /// Short spans that a large profile has joined, or a call without the server's times.
-    Unknown,
-    /// An Execute call, outside the times that the server reports.
-    Call,
-    /// Within an action, and no other span.
-    Other,
-}
-
-const ACTIVITIES: usize = Activity::Other as usize + 1;
-
-#[derive(Clone, Copy)]
-enum SpanKind {
-    Activity(Activity),
-    Action,
-    /// The same action again, by its place in the critical path.
-    Critical(u32),
-}
-
-struct Edge {
-    time: i64,
-    thread: u32,
-    kind: SpanKind,
-    is_start: bool,
-}
 
 struct Action {
     name_hash: u64,
@@ -78,6 +37,10 @@ pub(super) struct Spans {
     commands: HashMap<u32, Range<i64>>,
     /// Its latest Execute call, until a span of the server begins within it.
     bare_calls: HashMap<u32, Range<i64>>,
+    /// The calls that stayed so, by thread. They were cancelled, or the server's clock differs.
+    untimed_calls: Vec<(u32, Range<i64>)>,
+    /// The end of the last other call.
+    timed_calls_end: Option<i64>,
     launch: i64,
     fetch_end: i64,
     analysis_start: Option<i64>,
@@ -161,7 +124,8 @@ impl Spans {
             Activity::Queue | Activity::Execution
                 if self.bare_calls.get(&thread).is_some_and(|call| call.contains(&time.start)) =>
             {
-                self.bare_calls.remove(&thread);
+                let end = self.bare_calls.remove(&thread).map(|call| call.end);
+                self.timed_calls_end = self.timed_calls_end.max(end);
             }
             _ => {}
         }
@@ -178,11 +142,9 @@ impl Spans {
     fn add_action(&mut self, event: &TraceEvent<'_>, time: Range<i64>) {
         let thread = self.thread(event);
         self.add_span(thread, SpanKind::Action, &time);
-        // It was cancelled, or the server's clock differs from the client's.
         let call = self.bare_calls.remove(&thread);
-        if let Some(call) = call.filter(|call| call.end - call.start > BARE_CALL_MAX) {
-            self.add_span(thread, SpanKind::Activity(Activity::Unknown), &call);
-        }
+        let call = call.filter(|call| call.end - call.start > BARE_CALL_MAX);
+        self.untimed_calls.extend(call.map(|call| (thread, call)));
         let command = self.commands.remove(&thread).filter(|run| time.contains(&run.start));
         if let Some(run) = command.filter(|_| JVM_COMPILERS.contains(&&*event.args.mnemonic)) {
             self.jvm_starts += JVM_START_MAX.min((run.end - run.start) * JVM_START_PERCENT / 100);
@@ -190,6 +152,14 @@ impl Spans {
         }
         let name_hash = FixedState::default().hash_one(&*event.name);
         self.actions.push(Action { name_hash, thread, time });
+    }
+
+    fn mark_untimed_calls(&mut self) {
+        for (thread, call) in std::mem::take(&mut self.untimed_calls) {
+            let is_last = self.timed_calls_end.is_some_and(|end| call.end + BARE_CALL_MAX >= end);
+            let activity = if is_last { Activity::Cancelled } else { Activity::Unknown };
+            self.add_span(thread, SpanKind::Activity(activity), &call);
+        }
     }
 
     /// Marks the actions of the critical path, and returns from when it counts. Actions in
@@ -223,6 +193,7 @@ impl Spans {
     ) -> Option<(TimeShares, TimeEvidence)> {
         let is_whole = self.edges.len() + self.critical_path.len() < EDGES_MAX;
         let analysis_start = self.analysis_start.filter(|_| is_whole)?;
+        self.mark_untimed_calls();
         let path_start = self.mark_critical_path();
         let completion = self.completion.unwrap_or(self.end);
         let window_end = self.launch.saturating_add_unsigned(duration_ms.saturating_mul(1000));
@@ -269,10 +240,6 @@ impl Spans {
     }
 }
 
-fn millis(micros: f64) -> u64 {
-    (micros / 1000.0) as u64
-}
-
 /// `edges` are sorted. One action may begin in the microsecond in which another ends.
 fn peak_actions(edges: &[Edge]) -> usize {
     let (mut open, mut peak) = (0_isize, 0);
@@ -282,142 +249,4 @@ fn peak_actions(edges: &[Edge]) -> usize {
         peak = peak.max(open);
     }
     peak.unsigned_abs()
-}
-
-struct Phases {
-    analysis_start: i64,
-    analysis_end: i64,
-    path_start: i64,
-    completion: i64,
-}
-
-/// The open spans of a thread.
-#[derive(Clone, Copy, Default)]
-struct Thread {
-    activities: [usize; ACTIVITIES],
-    actions: usize,
-}
-
-impl Thread {
-    fn activity(&self) -> usize {
-        self.activities.iter().position(|open| *open > 0).unwrap_or(Activity::Other as usize)
-    }
-}
-
-/// What is open at one time, and the totals until then.
-struct Sweep {
-    phases: Phases,
-    jobs: usize,
-    threads: Vec<Thread>,
-    /// The number of threads with each activity: outside an action, and within one.
-    open: [[usize; ACTIVITIES]; 2],
-    /// The thread of the critical path, and its step.
-    critical: Option<(u32, u32)>,
-    start: f64,
-    fetch: f64,
-    analysis: f64,
-    late_transfer: f64,
-    at_job_limit: f64,
-    in_actions: [f64; ACTIVITIES],
-    /// Commands on threads without an action, as with dynamic execution.
-    detached: f64,
-    /// The critical path without its waits.
-    chain: f64,
-    /// For each of its steps, the time without any other action.
-    alone: Vec<f64>,
-}
-
-impl Sweep {
-    fn new(phases: Phases, jobs: usize, thread_count: usize, step_count: usize) -> Self {
-        let mut open = [[0; ACTIVITIES]; 2];
-        open[0][Activity::Other as usize] = thread_count;
-        Self {
-            phases,
-            jobs,
-            threads: vec![Thread::default(); thread_count],
-            open,
-            critical: None,
-            start: 0.0,
-            fetch: 0.0,
-            analysis: 0.0,
-            late_transfer: 0.0,
-            at_job_limit: 0.0,
-            in_actions: [0.0; ACTIVITIES],
-            detached: 0.0,
-            chain: 0.0,
-            alone: vec![0.0; step_count],
-        }
-    }
-
-    fn apply(&mut self, edge: &Edge) {
-        let thread = &mut self.threads[edge.thread as usize];
-        self.open[usize::from(thread.actions > 0)][thread.activity()] -= 1;
-        let change =
-            |count: &mut usize| *count = if edge.is_start { *count + 1 } else { *count - 1 };
-        match edge.kind {
-            SpanKind::Activity(activity) => change(&mut thread.activities[activity as usize]),
-            SpanKind::Action => change(&mut thread.actions),
-            SpanKind::Critical(step) if edge.is_start => self.critical = Some((edge.thread, step)),
-            SpanKind::Critical(step) => drop(self.critical.take_if(|(_, open)| *open == step)),
-        }
-        self.open[usize::from(thread.actions > 0)][thread.activity()] += 1;
-    }
-
-    /// Counts the `length` from `now` on, in which nothing begins or ends.
-    fn pass(&mut self, now: i64, length: f64) {
-        let [outside, inside] = self.open;
-        let is_outside = |activity: Activity| outside[activity as usize] > 0;
-        let actions: usize = inside.iter().sum();
-        let is_early = actions == 0 || now < self.phases.path_start;
-        if is_outside(Activity::Execution) && actions > 0 {
-            self.detached += length;
-        }
-        if let Some((thread, step)) = self.critical.filter(|_| now >= self.phases.path_start) {
-            let activity = self.threads[thread as usize].activity();
-            self.in_actions[activity] += length;
-            let is_waiting = [Activity::Throttle, Activity::Queue].map(|it| it as usize);
-            self.chain += if is_waiting.contains(&activity) { 0.0 } else { length };
-            self.alone[step as usize] += if actions == 1 { length } else { 0.0 };
-        } else if is_early && is_outside(Activity::Fetch) {
-            self.fetch += length;
-        } else if now < self.phases.analysis_start {
-            self.start += length;
-        } else if is_early && now < self.phases.analysis_end {
-            self.analysis += length;
-        } else if actions >= self.jobs
-            && inside[Activity::Queue as usize] == 0
-            && inside[Activity::Throttle as usize] == 0
-        {
-            self.at_job_limit += length;
-        } else if actions > 0 {
-            for (total, count) in self.in_actions.iter_mut().zip(inside) {
-                *total += length * count as f64 / actions as f64;
-            }
-        } else if is_outside(Activity::Transfer) {
-            self.late_transfer += length;
-        } else if now < self.phases.completion && !is_outside(Activity::Unknown) {
-            self.analysis += length;
-        }
-    }
-
-    fn shares(&self, duration_ms: u64) -> TimeShares {
-        let of = |activity: Activity| self.in_actions[activity as usize];
-        let is_understood = self.detached < duration_ms as f64 * 1000.0 / DETACHED_DIVISOR;
-        let own_work = if is_understood { of(Activity::Other) } else { 0.0 };
-        let mut shares = TimeShares {
-            start_ms: millis(self.start),
-            fetch_ms: millis(self.fetch + of(Activity::Fetch)),
-            analysis_ms: millis(self.analysis),
-            client_ms: millis(
-                self.at_job_limit + of(Activity::Throttle) + of(Activity::Client) + own_work,
-            ),
-            transfer_ms: millis(self.late_transfer + of(Activity::Transfer) + of(Activity::Call)),
-            queue_ms: millis(of(Activity::Queue)),
-            execution_ms: millis(of(Activity::Execution)),
-            unknown_ms: 0,
-        };
-        let known: u64 = reports::time_shares::parts(&shares).iter().map(|part| part.ms).sum();
-        shares.unknown_ms = duration_ms.saturating_sub(known);
-        shares
-    }
 }
