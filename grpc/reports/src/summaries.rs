@@ -43,18 +43,20 @@ pub fn details(summary: &InvocationSummary) -> &InvocationDetails {
     summary.details.as_ref().unwrap_or(&NONE)
 }
 
+/// Whether no failure or interruption has ended the build early. Its tests may have failed.
+pub fn has_built_all(summary: &InvocationSummary) -> bool {
+    summary.status() == Status::Succeeded || details(summary).exit_name == "TESTS_FAILED"
+}
+
 /// The hits and misses of a build. Bazel reports its counts at the end, so until then they are the
 /// node's. Those also have the actions that a failure has ended.
 pub fn lookups(summary: &InvocationSummary, calls: Option<&BuildSummary>) -> (u64, u64) {
     let at_node = calls.and_then(|calls| calls.counts.clone()).unwrap_or_default();
-    let has_failed_tests_only = details(summary).exit_name == "TESTS_FAILED";
     match (summary.cache_hits, summary.cache_misses) {
         counts if counts == (0, 0) || details(summary).runners.is_empty() && calls.is_some() => {
             (at_node.hits, at_node.misses)
         }
-        (hits, misses) if summary.status() == Status::Succeeded || has_failed_tests_only => {
-            (hits, misses)
-        }
+        (hits, misses) if has_built_all(summary) => (hits, misses),
         (hits, misses) => (hits, misses.max(at_node.misses)),
     }
 }

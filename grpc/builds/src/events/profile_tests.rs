@@ -28,7 +28,8 @@ fn profile(spans: &[Span]) -> String {
 }
 
 fn divide(profile: &str, version: &str, jobs: usize) -> TimeShares {
-    let context = ProfileContext { duration_ms: 11_000, version, jobs: Some(jobs) };
+    let context =
+        ProfileContext { duration_ms: 11_000, version, jobs: Some(jobs), is_cut_short: false };
     parse(profile.as_bytes(), &context).shares.unwrap()
 }
 
@@ -120,4 +121,15 @@ fn a_profile_that_is_cut_or_of_an_unknown_bazel_divides_nothing() {
     for version in ["", "6.5.0", "10.0.0"] {
         assert_eq!(divide(&whole, version, 1).unknown_ms, 11_000, "{version}");
     }
+}
+
+#[test]
+fn a_failed_build_has_not_waited_for_its_critical_path() {
+    let queued = [(ACTION, "a", 1, 4, 10), (PATH, "action 'a'", 0, 4, 10), (QUEUE, "", 1, 4, 10)];
+    let whole =
+        profile(&[&queued[..], &[(ACTION, "b", 2, 4, 10), (REMOTE, "", 2, 4, 10)]].concat());
+    let context =
+        ProfileContext { duration_ms: 11_000, version: "9.0.0", jobs: Some(9), is_cut_short: true };
+    let shares = parse(whole.as_bytes(), &context).shares.unwrap();
+    assert_eq!((shares.queue_ms, shares.execution_ms), (3000, 3000));
 }

@@ -7,7 +7,8 @@
 //! 4. While other actions are in progress, in equal parts for what each is doing.
 //! 5. Otherwise for the phase that Bazel is in.
 //!
-//! A build has not waited for the calls that its failure cancels, unless nothing else was running.
+//! A build that fails has no critical path. It has not waited for the calls that its failure
+//! cancels, unless nothing else was running.
 
 use proto::node::TimeShares;
 

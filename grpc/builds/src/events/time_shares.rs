@@ -4,7 +4,7 @@
 
 use super::{
     sweep::{Activity, Edge, Phases, SpanKind, Sweep, millis},
-    timeline::TraceEvent,
+    timeline::{ProfileContext, TraceEvent},
 };
 use foldhash::{HashMap, quality::FixedState};
 use proto::node::{TimeEvidence, TimeShares};
@@ -185,14 +185,17 @@ impl Spans {
         if prepared > last { prepared } else { first }
     }
 
-    /// `jobs` is Bazel's limit, if it is a number. `None` if the profile has no build.
+    /// `None` if the profile has no build.
     pub(super) fn divide(
         mut self,
-        duration_ms: u64,
-        jobs: Option<usize>,
+        context: &ProfileContext<'_>,
     ) -> Option<(TimeShares, TimeEvidence)> {
+        let ProfileContext { duration_ms, jobs, is_cut_short, .. } = *context;
         let is_whole = self.edges.len() + self.critical_path.len() < EDGES_MAX;
         let analysis_start = self.analysis_start.filter(|_| is_whole)?;
+        if is_cut_short {
+            self.critical_path.clear();
+        }
         self.mark_untimed_calls();
         let path_start = self.mark_critical_path();
         let completion = self.completion.unwrap_or(self.end);

@@ -57,6 +57,8 @@ pub(crate) struct ProfileContext<'a> {
     pub version: &'a str,
     /// `--jobs`, if it is a number.
     pub jobs: Option<usize>,
+    /// Whether the build has ended early. It has then not waited for its critical path.
+    pub is_cut_short: bool,
 }
 
 /// Orders by thread and time. Times are in microseconds.
@@ -97,7 +99,7 @@ pub(crate) fn parse(bytes: &[u8], context: &ProfileContext<'_>) -> Timeline {
     }
     let major = context.version.split('.').next().and_then(|major| major.parse().ok());
     let is_known = is_whole && major.is_some_and(|major| KNOWN_VERSIONS.contains(&major));
-    let divided = is_known.then(|| spans.divide(context.duration_ms, context.jobs)).flatten();
+    let divided = is_known.then(|| spans.divide(context)).flatten();
     let (shares, evidence) = divided.unzip();
     let shares = shares.or_else(|| Some(reports::time_shares::unknown(context.duration_ms)));
     Timeline { shares, evidence, ..profile.finish() }

@@ -111,7 +111,9 @@ impl Contents {
         let profile = digest.map_or(Ok(None), |digest| find_kept_file(log, &digest.hash))?;
         let Some(profile) = profile else { return Ok(None) };
         let (duration_ms, version) = (summary.duration_ms, &*details(summary).tool_version);
-        let context = ProfileContext { duration_ms, version, jobs: jobs(&self.options) };
+        let is_cut_short = !reports::summaries::has_built_all(summary);
+        let context =
+            ProfileContext { duration_ms, version, jobs: jobs(&self.options), is_cut_short };
         let mut timeline = timeline::parse(&profile, &context);
         timeline.limit = timeline.limit.filter(|limit| agrees_with_options(limit, &self.options));
         Ok(Some(timeline))

@@ -10,7 +10,7 @@ use proto::node::{
 };
 use reports::{
     bazel_flags::{JOBS, WORKERS_FLAG},
-    summaries::details,
+    summaries::{details, has_built_all},
 };
 use std::{cmp::Reverse, time::Duration};
 use tokio::time::timeout;
@@ -43,6 +43,8 @@ struct Facts {
     slots: u64,
     /// The mean time of an execution's uploads; `None` without a record of the calls.
     upload_ms: Option<u64>,
+    /// The build's executions; 0 without a record of the calls.
+    executions: u64,
     /// Whether the farm has them, and the build has not asked for them.
     lacks_workers: bool,
 }
@@ -61,6 +63,11 @@ impl MaskedBuild {
         let Some(facts) = self.find_facts(calls).await else { return };
         let duration_ms = self.invocation.summary.as_ref().map_or(0, |it| it.duration_ms);
         let saved_ms_min = SAVED_MS_MIN.max(duration_ms / SAVED_DIVISOR);
+        if !self.invocation.summary.iter().all(has_built_all) {
+            // Nothing shows what the failing action has waited for.
+            let advice = facts.warm_bazel().filter(|advice| advice.saved_ms >= saved_ms_min);
+            return self.set_advice(Vec::from_iter(advice));
+        }
         let mut all = facts.advice();
         if facts.evidence.lone_action_ms >= saved_ms_min {
             all.extend(self.shard_advice(&facts).await);
@@ -69,14 +76,18 @@ impl MaskedBuild {
             all.extend(self.miss_advice(&facts, calls).await);
         }
         for advice in &mut all {
-            if advice.link.starts_with('#') {
-                advice.link.insert_str(0, &self.page(""));
-            }
             if !matches!(advice.kind(), Kind::ColdBazel | Kind::DiscardedAnalysis) {
                 advice.saved_ms = advice.saved_ms.min(facts.evidence.after_analysis_ms);
             }
         }
         all.retain(|advice| advice.saved_ms >= saved_ms_min);
+        self.set_advice(all);
+    }
+
+    fn set_advice(&mut self, mut all: Vec<Advice>) {
+        for advice in all.iter_mut().filter(|advice| advice.link.starts_with('#')) {
+            advice.link.insert_str(0, &self.page(""));
+        }
         all.sort_by_key(|advice| Reverse(advice.saved_ms));
         self.invocation.advice = all;
     }
@@ -92,6 +103,7 @@ impl MaskedBuild {
             shares,
             evidence,
             upload_ms: timeline.upload_ms.checked_div(executions),
+            executions,
             ..Facts::default()
         };
         if let Some(farm) = &self.builds.context.node.executions {
@@ -273,7 +285,9 @@ impl Facts {
     }
 
     fn more_slots(&self) -> Option<Advice> {
-        let wanted = self.evidence.concurrent_actions;
+        // Bazel's own actions need no slot.
+        let remote = if self.executions == 0 { u64::MAX } else { self.executions };
+        let wanted = self.evidence.concurrent_actions.min(remote);
         let farm = match self.slots {
             0 => String::new(),
             slots if slots < wanted => format!(", and the farm now has {}", format_count(slots)),
@@ -296,6 +310,9 @@ impl Facts {
     fn throttle(&self) -> Option<Advice> {
         let round_trip_ms =
             Some(self.evidence.round_trip_ms).filter(|ms| *ms >= ROUND_TRIP_MS_MIN)?;
+        // With busy slots, a slow lookup may come from a lack of CPUs, and not from the distance.
+        let TimeEvidence { remote_run_ms, busy_ms, .. } = self.evidence;
+        (2 * remote_run_ms < self.slots.saturating_mul(busy_ms)).then_some(())?;
         self.upload_ms.filter(|ms| *ms <= UPLOAD_ROUND_TRIPS_MAX * round_trip_ms)?;
         let text = format!(
             "The build waited {} because Bazel uploads the inputs of only one action for each of \
@@ -348,7 +365,7 @@ mod tests {
             (facts.evidence.job_limit_ms, facts.evidence.concurrent_actions) = (90_000, 2);
         }
         type Change<'a> = &'a dyn Fn(&mut Facts);
-        let rows: [(Change<'_>, _); 13] = [
+        let rows: [(Change<'_>, _); 14] = [
             (&|_| {}, None),
             (&|it| it.details.restart_reason = "no_daemon".into(), Some((Kind::ColdBazel, 5))),
             (&|it| it.details.discarded_analysis = "a".into(), Some((Kind::DiscardedAnalysis, 5))),
@@ -358,6 +375,7 @@ mod tests {
             (&|it| it.shares.queue_ms = 95_000, Some((Kind::Slots, 90))),
             (&|it| it.evidence.throttle_ms = 90_000, Some((Kind::Throttle, 80))),
             (&|it| (it.evidence.throttle_ms, it.slots) = (90_000, 2), None),
+            (&|it| (it.evidence.throttle_ms, it.slots) = (90_000, 3), None),
             (&|it| (it.evidence.throttle_ms, it.upload_ms) = (90_000, Some(800)), None),
             (&|it| (it.evidence.throttle_ms, it.evidence.round_trip_ms) = (90_000, 1), None),
             (&|it| it.evidence.jvm_compilations = 100, None),
