@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 180
     container:
       # Debian 12, whose glibc the binaries require.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The training of the profile mounts loop devices and runs sandboxes.
       options: --privileged --volume /dev:/dev
     steps:
@@ -49,7 +49,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     env:
-      RUSTUP_TOOLCHAIN: "1.95"
+      RUSTUP_TOOLCHAIN: "1.100"
       EXTENSION: ${{ matrix.extension }}
       SYSTEM: ${{ matrix.system }}
     steps:

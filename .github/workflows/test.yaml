@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests run sandboxes, whose overlays can't be on the container's own overlay.
       options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:

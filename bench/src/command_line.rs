@@ -120,7 +120,6 @@ struct TableOptions {
 
 /// Runs `reapi-load` with the arguments of this process. The exit status is 0 if all rows were
 /// measured, 1 if a row failed, and 2 if nothing could be measured.
-#[must_use]
 pub fn run() -> ExitCode {
     let outcome = match CommandLine::parse().verb {
         BenchCommand::Rows => {

@@ -1,8 +1,6 @@
 //! Checks that take seconds: the rules of the repository, and that the references, the chart and
 //! the docs agree with the binary.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
-
 mod chart;
 mod cli;
 mod config;

@@ -1,7 +1,5 @@
 //! End-to-end tests that are slow or need third-party tools; `scripts/test --all` runs them.
 
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
-
 mod alerts;
 mod auth;
 mod bazel_sandbox;

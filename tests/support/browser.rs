@@ -1,6 +1,5 @@
 //! Chromium without a screen, controlled by the Chrome DevTools Protocol over pipes
 //! (`--remote-debugging-pipe`).
-#![expect(clippy::unwrap_used, reason = "a test that cannot go on ends there")]
 
 use crate::watchdog::Watchdog;
 use serde_json::{Value, json};

@@ -72,7 +72,7 @@ pub fn binary() -> PathBuf {
 #[must_use]
 pub fn built_binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
-    let profile = test.ancestors().nth(2).expect("target/PROFILE/deps/test");
+    let profile = test.ancestors().nth(5).expect("target/PROFILE/build/PACKAGE/HASH/out/test");
     let binary = profile.join(name);
     assert!(
         binary.exists(),

@@ -320,8 +320,9 @@ impl RawConnection {
         let number = |bytes: &[u8]| u32::from_be_bytes(*bytes.first_chunk().expect("4 bytes"));
         match kind {
             SETTINGS if flags & ACK == 0 => {
-                let parameters = payload.chunks_exact(6);
-                let named = |one: &[u8]| (u16::from_be_bytes([one[0], one[1]]), number(&one[2..]));
+                let parameters = payload.as_chunks::<6>().0.iter();
+                let named =
+                    |one: &[u8; 6]| (u16::from_be_bytes([one[0], one[1]]), number(&one[2..]));
                 self.settings.extend(parameters.map(named));
                 self.send_frame(SETTINGS, ACK, 0, &[]);
             }

@@ -44,7 +44,7 @@ impl LogLimiter {
     /// one. `now` is monotonic, and counts from any fixed time.
     pub fn admit(&self, now: Duration) -> Option<u64> {
         let start_next = |end| (millis(now) >= end).then(|| millis(now) + self.interval_ms);
-        if self.interval_end_ms.fetch_update(Relaxed, Relaxed, start_next).is_ok() {
+        if self.interval_end_ms.try_update(Relaxed, Relaxed, start_next).is_ok() {
             self.lines.store(0, Relaxed);
         }
         if self.lines.fetch_add(1, Relaxed) < self.lines_max {
@@ -58,7 +58,7 @@ impl LogLimiter {
     /// next interval begins only after that report.
     pub fn admit_unless_omitting(&self, now: Duration) -> bool {
         let count = |omitted| (omitted > 0).then_some(omitted + 1);
-        self.omitted.fetch_update(Relaxed, Relaxed, count).is_err() && self.admit(now).is_some()
+        self.omitted.try_update(Relaxed, Relaxed, count).is_err() && self.admit(now).is_some()
     }
 
     /// The number of omitted lines, if there are any and their interval has ended.

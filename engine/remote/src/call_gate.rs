@@ -197,7 +197,7 @@ struct WaitingCall<'a>(&'a AtomicUsize);
 impl<'a> WaitingCall<'a> {
     fn new(waiting: &'a AtomicUsize, waiting_max: usize) -> Option<Self> {
         let increment = |count: usize| (count < waiting_max).then_some(count + 1);
-        waiting.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
+        waiting.try_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
         Some(Self(waiting))
     }
 }

@@ -106,11 +106,11 @@ impl HedgeBudget {
 
     fn count_request(&self) {
         // An error means that the bucket is full.
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |n| (n < Self::FULL).then_some(n + 1));
+        let _ = self.0.try_update(Relaxed, Relaxed, |n| (n < Self::FULL).then_some(n + 1));
     }
 
     fn spend(&self) -> bool {
-        self.0.fetch_update(Relaxed, Relaxed, |n| n.checked_sub(REQUESTS_PER_HEDGE)).is_ok()
+        self.0.try_update(Relaxed, Relaxed, |n| n.checked_sub(REQUESTS_PER_HEDGE)).is_ok()
     }
 }
 

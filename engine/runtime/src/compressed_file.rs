@@ -91,7 +91,7 @@ impl CompressedLayout {
             return Ok(None);
         }
         if is_stream {
-            let checksums = entries.chunks_exact(STREAM_ENTRY_BYTES as usize);
+            let checksums = entries.as_chunks::<{ STREAM_ENTRY_BYTES as usize }>().0.iter();
             let checksums = checksums.map(|entry| u32_at(entry, 0)).collect();
             return Ok(Some(Self::Stream(StoredStream::new(size, end, checksums))));
         }
@@ -183,7 +183,8 @@ impl FrameTable {
     /// The frames that these entries describe, one behind the other.
     fn parse(entries: &[u8], size: u64) -> Self {
         let mut start = 0;
-        let frames = entries.chunks_exact(FRAME_ENTRY_BYTES as usize).map(|entry| {
+        let (entries, _) = entries.as_chunks::<{ FRAME_ENTRY_BYTES as usize }>();
+        let frames = entries.iter().map(|entry| {
             let frame = StoredFrame { start, length: u32_at(entry, 0), crc: u32_at(entry, 4) };
             start += u64::from(frame.length);
             frame

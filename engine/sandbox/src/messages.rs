@@ -224,7 +224,7 @@ pub(crate) fn send<M: Message>(
     message: &M,
     descriptors: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
-    send_bytes(socket, &postcard::to_stdvec(message).map_err(io::Error::other)?, descriptors)
+    send_bytes(socket, &postcard::to_vec(message).map_err(io::Error::other)?, descriptors)
 }
 
 /// Sends a command without allocating memory.
@@ -264,7 +264,7 @@ pub(crate) fn is_peer_gone(error: &io::Error) -> bool {
 /// Sends a message without blocking. It is lost if the other end has died or has too many unread
 /// messages.
 pub(crate) fn try_send<M: Message>(socket: BorrowedFd<'_>, message: &M) {
-    let Ok(bytes) = postcard::to_stdvec(message) else { return };
+    let Ok(bytes) = postcard::to_vec(message) else { return };
     let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
     let _ = rustix::net::send(socket, &bytes, flags);
 }
@@ -373,7 +373,7 @@ pub(crate) fn timespec(time_left: Option<Duration>) -> Option<Timespec> {
 
 /// Writes a spec into a memfd.
 pub(crate) fn spec_to_file(spec: &SandboxSpec) -> io::Result<OwnedFd> {
-    let bytes = postcard::to_stdvec(spec).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(spec).map_err(io::Error::other)?;
     if bytes.len() as u64 > SPEC_BYTES_MAX {
         return Err(Errno::TOOBIG.into());
     }
@@ -384,7 +384,7 @@ pub(crate) fn spec_to_file(spec: &SandboxSpec) -> io::Result<OwnedFd> {
 
 /// Serialises a template.
 pub(crate) fn template_to_bytes(template: &SandboxTemplate) -> io::Result<Vec<u8>> {
-    let bytes = postcard::to_stdvec(template).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(template).map_err(io::Error::other)?;
     if bytes.len() > TEMPLATE_BYTES_MAX { Err(Errno::TOOBIG.into()) } else { Ok(bytes) }
 }
 

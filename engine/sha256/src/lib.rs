@@ -204,8 +204,8 @@ impl Sha256 {
     /// The state as bytes. After the last blocks it is the hash.
     fn hash(&self) -> Hash {
         let mut hash = [0; 32];
-        for (bytes, word) in hash.chunks_exact_mut(4).zip(self.state) {
-            bytes.copy_from_slice(&word.to_be_bytes());
+        for (bytes, word) in hash.as_chunks_mut().0.iter_mut().zip(self.state) {
+            *bytes = word.to_be_bytes();
         }
         hash
     }

@@ -95,12 +95,12 @@ impl Position {
     fn open(&mut self, tag: &BytesStart<'_>) {
         self.depth += 1;
         let status = match tag.name().0 {
-            b"testsuite" => return self.suite = attribute(tag, "name", NAME_BYTES_MAX),
-            b"testcase" if self.case.is_none() => {
+            "testsuite" => return self.suite = attribute(tag, "name", NAME_BYTES_MAX),
+            "testcase" if self.case.is_none() => {
                 return (self.case, self.case_depth) = (Some(TestCase::new(tag)), self.depth);
             }
-            b"failure" | b"error" => CaseStatus::Failed,
-            b"skipped" => CaseStatus::Skipped,
+            "failure" | "error" => CaseStatus::Failed,
+            "skipped" => CaseStatus::Skipped,
             _ => return,
         };
         if self.case.is_none() && status == CaseStatus::Failed {
@@ -162,12 +162,12 @@ impl TestCases {
                     position.close().into_iter().for_each(|case| self.add(case));
                     continue;
                 }
-                Event::Text(text) => text.decode()?,
-                Event::CData(text) => text.decode()?,
+                Event::Text(text) => text.into_inner(),
+                Event::CData(text) => text.into_inner(),
                 // Entities that the file defines itself are never expanded.
                 Event::GeneralRef(name) => match name.resolve_char_ref() {
                     Ok(Some(letter)) => letter.to_string().into(),
-                    _ => resolve_xml_entity(&name.decode()?).unwrap_or("\u{fffd}").into(),
+                    _ => resolve_xml_entity(&name).unwrap_or("\u{fffd}").into(),
                 },
                 _ => continue,
             };

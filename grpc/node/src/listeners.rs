@@ -100,7 +100,7 @@ impl Listeners {
         let http_listen = config.http.listen.filter(|_| self.http.is_empty());
         self.close_changed(
             notifier,
-            [(KEPT_GRPC, Some(*listen).filter(|_| !is_handed)), (KEPT_HTTP, http_listen)],
+            [(KEPT_GRPC, (!is_handed).then_some(*listen)), (KEPT_HTTP, http_listen)],
         );
         if let Some(path) = unix {
             let socket = ListenSocket::bind_path(path, *unix_mode);

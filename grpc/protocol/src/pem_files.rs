@@ -60,6 +60,7 @@ pub fn shown(time: SystemTime) -> String {
 }
 
 pub fn crypto_provider() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "ring is the project's provider; it has no post-quantum keys")]
     let mut provider = ring::default_provider();
     // AES-128 is secure, and takes 10 rounds instead of the 14 of AES-256.
     provider.cipher_suites.sort_by_key(|suite| !is_aes_128(suite.suite()));

@@ -103,7 +103,7 @@ pub(crate) fn push_settings(out: &mut Vec<u8>, settings: &[(u16, u32)]) {
 
 /// The settings in a payload; a rest that is none is dropped.
 pub(crate) fn settings(payload: &[u8]) -> impl Iterator<Item = (u16, u32)> {
-    let settings = payload.chunks_exact(6);
+    let settings = payload.as_chunks::<6>().0.iter();
     settings.map(|one| {
         let (name, value) = (u16::from_be_bytes([one[0], one[1]]), &one[2..]);
         (name, u32::from_be_bytes([value[0], value[1], value[2], value[3]]))

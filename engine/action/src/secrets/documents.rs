@@ -84,7 +84,7 @@ fn add_elements(mut xml: &str, texts: &mut Vec<(String, String)>) {
     loop {
         let start = reader.buffer_position() as usize;
         let element = match reader.read_event() {
-            Ok(Event::Start(element)) if !element.contains(&b'<') => element,
+            Ok(Event::Start(element)) if !element.contains('<') => element,
             Ok(Event::Eof) => break,
             Ok(Event::Start(_)) | Err(_) => {
                 let tag = xml.bytes().skip(start + 1).position(|byte| byte == b'<');
@@ -96,7 +96,7 @@ fn add_elements(mut xml: &str, texts: &mut Vec<(String, String)>) {
         };
         let rest = xml.get(reader.buffer_position() as usize..).unwrap_or_default();
         let Some(text) = leaf_text(rest) else { continue };
-        let tag = String::from_utf8_lossy(element.local_name().as_ref()).into_owned();
+        let tag = element.local_name().as_ref().to_owned();
         if NAME_FIELDS.contains(&&*tag) {
             entry = text;
             continue;
@@ -110,7 +110,7 @@ fn add_elements(mut xml: &str, texts: &mut Vec<(String, String)>) {
 
 fn name_attribute(element: &BytesStart<'_>) -> Option<String> {
     let attribute = NAME_FIELDS.iter().find_map(|name| element.try_get_attribute(name).ok()?)?;
-    Some(String::from_utf8_lossy(&attribute.value).into_owned())
+    Some(attribute.value.into_owned())
 }
 
 /// The text of the element whose content begins `rest`; `None` if it has children.

@@ -276,7 +276,7 @@ impl Digest {
     #[must_use]
     pub fn hex_characters(&self) -> [u8; HASH_BYTES * 2] {
         let mut text = [0; HASH_BYTES * 2];
-        for (pair, &byte) in text.chunks_exact_mut(2).zip(&self.hash) {
+        for (pair, &byte) in text.as_chunks_mut::<2>().0.iter_mut().zip(&self.hash) {
             // Both digits at once; those above nine become letters.
             let digits = u16::from_le_bytes([byte >> 4, byte & 15]);
             let letters = (digits + 0x0606) >> 4 & 0x0101;
@@ -336,7 +336,7 @@ fn parse_hash(text: &[u8; HASH_BYTES * 2]) -> Option<[u8; HASH_BYTES]> {
         *value = if digit < 10 { digit } else { letter.wrapping_add(10) };
     }
     let mut hash = [0; HASH_BYTES];
-    for (byte, pair) in hash.iter_mut().zip(values.chunks_exact(2)) {
+    for (byte, pair) in hash.iter_mut().zip(values.as_chunks::<2>().0) {
         *byte = pair[0] << 4 | pair[1];
     }
     is_hex.then_some(hash)

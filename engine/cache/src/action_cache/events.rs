@@ -171,7 +171,7 @@ impl<T> Queue<T> {
     fn push(&self, bytes: usize, event: T) {
         let bytes = bytes + EVENT_BYTES;
         let add = |used: usize| Some(used + bytes).filter(|sum| *sum <= QUEUE_BYTES_MAX);
-        if self.bytes.fetch_update(Relaxed, Relaxed, add).is_err() {
+        if self.bytes.try_update(Relaxed, Relaxed, add).is_err() {
             self.dropped.fetch_add(1, Relaxed);
             return;
         }

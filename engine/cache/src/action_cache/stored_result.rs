@@ -136,7 +136,7 @@ pub(super) fn without_origin(stored: &Bytes, instance: &str, action: Digest) -> 
     };
     let without_deletion = || {
         let (rest, field) = untimed.split_last_chunk::<TIME_BYTES>()?;
-        result_len(Some(rest).filter(|_| field.starts_with(&DELETION_TAG))?)
+        result_len(field.starts_with(&DELETION_TAG).then_some(rest)?)
     };
     Some(stored.slice(..result_len(untimed).or_else(without_deletion)?))
 }

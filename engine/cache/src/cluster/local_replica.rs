@@ -93,7 +93,6 @@ impl LocalReplica {
     }
 
     /// Streams a blob while a client uploads it. The last piece follows the check of its digest.
-    #[must_use]
     pub fn stream_arriving(
         &self,
         digest: Digest,

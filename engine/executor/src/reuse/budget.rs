@@ -62,7 +62,7 @@ impl Account {
         let amount = (time.as_micros() as f64 * share) as i64;
         let add = |balance: i64| Some(balance.saturating_add(amount).min(BALANCE_MAX));
         // `add` never declines.
-        let _ = self.0.fetch_update(Relaxed, Relaxed, add);
+        let _ = self.0.try_update(Relaxed, Relaxed, add);
     }
 }
 

@@ -132,7 +132,7 @@ impl JobQueue {
         if self.idle_threads.load(Ordering::Relaxed) == 0
             && !self.is_closed.load(Ordering::Relaxed)
             && let Ok(live) =
-                self.live_threads.fetch_update(Ordering::AcqRel, Ordering::Relaxed, with_next)
+                self.live_threads.try_update(Ordering::AcqRel, Ordering::Relaxed, with_next)
         {
             // Without it, the other threads do the work.
             drop(self.spawn(live.trailing_ones() as usize, true));
@@ -236,7 +236,7 @@ impl BlockingPool {
         let without_first = |idle: u64| idle.checked_sub(1).map(|lower| idle & lower);
         let idle_threads = &self.queue.idle_threads;
         if let Ok(idle) =
-            idle_threads.fetch_update(Ordering::AcqRel, Ordering::Relaxed, without_first)
+            idle_threads.try_update(Ordering::AcqRel, Ordering::Relaxed, without_first)
         {
             self.queue.unpark(idle.trailing_zeros() as usize);
         }

@@ -79,7 +79,7 @@ impl Dispatcher {
         let (ticket, mut owners) = (&self.tickets[&key], self.workers.orphans.range(same_hash));
         let found = owners.find_map(|&(_, worker)| {
             let is_allowed = self.classes.all[&ticket.class].only.is_none();
-            Some((worker, self.needs(key, self.executors.get(worker)?)?)).filter(|_| is_allowed)
+            is_allowed.then_some((worker, self.needs(key, self.executors.get(worker)?)?))
         });
         let Some((worker, needs)) = found else { return };
         let action = ticket.action.clone();

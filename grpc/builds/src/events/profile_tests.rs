@@ -83,20 +83,6 @@ fn each_moment_counts_once_for_what_the_build_waited_for() {
             200,
             "start 2, analysis 3, unknown 6",
         ),
-        // The failure of "b" has cancelled the critical path.
-        (
-            vec![
-                (CALL, "execute remotely", 1, 4, 10),
-                critical[0],
-                critical[1],
-                (CALL, "execute remotely", 2, 4, 9),
-                (QUEUE, "", 2, 4, 6),
-                (REMOTE, "", 2, 6, 9),
-                (ACTION, "b", 2, 4, 9),
-            ],
-            200,
-            "start 2, analysis 3, queue 2, execution 3, unknown 1",
-        ),
         // Dynamic execution runs its commands on other threads.
         (
             vec![critical[0], critical[1], (REMOTE, "", 2, 4, 10)],
@@ -132,4 +118,19 @@ fn a_failed_build_has_not_waited_for_its_critical_path() {
         ProfileContext { duration_ms: 11_000, version: "9.0.0", jobs: Some(9), is_cut_short: true };
     let shares = parse(whole.as_bytes(), &context).shares.unwrap();
     assert_eq!((shares.queue_ms, shares.execution_ms), (3000, 3000));
+}
+
+#[test]
+fn a_cancelled_call_counts_only_while_nothing_else_runs() {
+    let spans = [
+        (CALL, "execute remotely", 1, 4, 10),
+        (ACTION, "a", 1, 4, 10),
+        (PATH, "action 'a'", 0, 4, 10),
+        (CALL, "execute remotely", 2, 4, 9),
+        (QUEUE, "", 2, 4, 6),
+        (REMOTE, "", 2, 6, 9),
+        (ACTION, "b", 2, 4, 9),
+    ];
+    let shares = divide(&profile(&spans), "9.0.0", 200);
+    assert_eq!((shares.queue_ms, shares.execution_ms, shares.unknown_ms), (2000, 3000, 1000));
 }

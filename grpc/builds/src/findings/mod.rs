@@ -92,7 +92,7 @@ impl Findings {
     /// Analyzes events, saves the tables and reruns actions, for as long as the node lives.
     pub async fn run(self, context: BuildContext) {
         let analyze = async {
-            for tick in 1_u64.. {
+            for tick in 1..u64::MAX {
                 tokio::time::sleep(TICK).await;
                 let saves = tick.is_multiple_of(SAVE_TICKS);
                 if saves || !self.0.cache.result_events().is_empty() {

@@ -51,7 +51,7 @@ pub(crate) fn extract_layer(
         entries.push(entry);
         Ok(())
     })?;
-    let index = postcard::to_stdvec(&entries).map_err(io::Error::other)?;
+    let index = postcard::to_vec(&entries).map_err(io::Error::other)?;
     reserve(index.len() as u64 + 2 * ENTRY_BYTES)?;
     Ok(fs::write(directory.join(INDEX_NAME), index)?)
 }

@@ -232,7 +232,7 @@ impl CallerUsage {
             return Ok(None);
         }
         let increment = |in_use: usize| (in_use < limit).then_some(in_use + 1);
-        match counter(self).fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
+        match counter(self).try_update(Ordering::Relaxed, Ordering::Relaxed, increment) {
             Ok(_) => Ok(Some(CallerPermit { usage: self.clone(), counter })),
             Err(_) => {
                 let what = format!("this caller is limited to {limit} {what}");
@@ -255,7 +255,7 @@ impl CallerUsage {
             let client_ip = paid_at.max(now);
             (client_ip <= now.saturating_add(burst)).then(|| client_ip.saturating_add(cost))
         };
-        match self.rate_debt_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_debt) {
+        match self.rate_debt_until.try_update(Ordering::Relaxed, Ordering::Relaxed, add_debt) {
             Ok(_) => Ok(()),
             Err(paid_at) => Err(AccessDenied::OverLimit {
                 what: format!(

@@ -271,7 +271,10 @@ fn the_node_picks_the_cheapest_cipher_that_the_client_offers() {
         (vec![TLS12_AES_128, AES_256], AES_256),
     ];
     for (offered, expected) in cases {
-        let provider = CryptoProvider { cipher_suites: offered, ..ring::default_provider() };
+        let provider = CryptoProvider {
+            cipher_suites: offered,
+            ..CryptoProvider::clone(&protocol::pem_files::crypto_provider())
+        };
         let builder = ClientConfig::builder_with_provider(Arc::new(provider));
         let builder = builder.with_safe_default_protocol_versions().unwrap();
         let client = builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth();

@@ -41,7 +41,7 @@ impl RecentMisses {
         let (slots, tag) = self.locate(instance, action);
         let clear = |slot: &AtomicU32| {
             let cleared = |found: u32| (found & !IN_BUILD == tag).then_some(EMPTY);
-            slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, cleared).ok()
+            slot.try_update(Ordering::Relaxed, Ordering::Relaxed, cleared).ok()
         };
         slots.map(clear).into_iter().flatten().map(|found| found & IN_BUILD != 0).max()
     }

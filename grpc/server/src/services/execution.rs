@@ -360,7 +360,7 @@ impl ExecutionService {
         match error {
             ExecError::Draining if !is_peer => status_after_drain(&self.context).await,
             error => {
-                self.context.delay_missing_inputs(Some(&error).filter(|_| !is_peer)).await;
+                self.context.delay_missing_inputs((!is_peer).then_some(&error)).await;
                 exec_status(error)
             }
         }

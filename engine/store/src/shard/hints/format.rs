@@ -127,6 +127,7 @@ impl Batch {
             let [is_reused, is_result] = [REUSED_BIT, RESULT_BIT].map(|bit| flags & bit != 0);
             Hint { hash, age, owner, is_reused, is_result }
         };
-        Some(Self { time, scrub, hints: hints.chunks_exact(HINT_BYTES).map(decode).collect() })
+        let hints = hints.as_chunks::<HINT_BYTES>().0.iter().map(|hint| decode(hint)).collect();
+        Some(Self { time, scrub, hints })
     }
 }

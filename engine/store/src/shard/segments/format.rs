@@ -289,7 +289,8 @@ pub(crate) fn read_unverified_footer(footer: &[u8]) -> Option<Vec<RecordEntry>> 
         return None;
     }
     let end = u64_at(trailer, 0);
-    let entries = footer[..trailer_at].chunks_exact(FOOTER_ENTRY_BYTES).map(read_footer_entry);
+    let (entries, _) = footer[..trailer_at].as_chunks::<FOOTER_ENTRY_BYTES>();
+    let entries = entries.iter().map(|entry| read_footer_entry(entry));
     entries.map(|entry| entry.filter(|entry| entry.lies_before(end))).collect()
 }
 

@@ -192,7 +192,8 @@ pub(super) fn header_ids(object: &[u8], name: &str) -> impl Iterator<Item = Obje
 pub(super) fn parse_id(text: &str) -> Option<ObjectId> {
     let is_hex = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let bytes = text.as_bytes();
-    let pairs = (bytes.len() == 40 && bytes.iter().all(is_hex)).then(|| bytes.chunks_exact(2))?;
+    let pairs =
+        (bytes.len() == 40 && bytes.iter().all(is_hex)).then(|| bytes.as_chunks::<2>().0.iter())?;
     let parsed = pairs.map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
     parsed.collect::<Option<Vec<u8>>>()?.try_into().ok()
 }

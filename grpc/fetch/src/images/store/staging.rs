@@ -32,7 +32,7 @@ impl ImageSize {
     /// `NoRoom` if the image would not fit into an empty store.
     pub(crate) fn add(&self, bytes: u64, store: &ImageStore) -> Result<(), UnpackError> {
         let add = |size: u64| size.checked_add(bytes).filter(|size| store.can_hold(*size));
-        let added = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let added = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         let message = "it needs more than sandbox.image_bytes_max";
         added.map(drop).map_err(|_| UnpackError::NoRoom(message.to_owned()))
     }
