@@ -121,9 +121,8 @@ fn every_setting_that_is_documented_as_live_takes_effect() {
     }
     assert!(!log.contains("needs a restart"), "{log}");
     assert_eq!(fixture.metric("ringforge_connections_max"), 99.0);
-    until("the pool has a demand to scale on", || {
-        scrape(&fixture.node.listener("metrics")).contains("ringforge_pool_demand{pool=\"gpu\"} 0")
-    });
+    let metrics = fixture.node.listener("metrics");
+    until("the pool has a demand", || scrape(&metrics).contains("pool_demand{pool=\"gpu\"} 0"));
     assert_eq!(
         (fixture.reloads_with("applied"), fixture.metric("ringforge_config_restart_needed")),
         (1, 0.0)
