@@ -95,7 +95,7 @@ impl Login {
             ("", token) => format!("Bearer {}", token.trim()),
             (name, password) => format!("Basic {}", STANDARD.encode(format!("{name}:{password}"))),
         };
-        let header = HeaderValue::try_from(header)
+        let header = HeaderValue::from_bytes(header.as_bytes())
             .map_err(|_| PageError::bad_request("The token has invalid characters."))?;
         let verdict = self.verify(header.clone(), head).await;
         verdict.inspect_err(|denied| self.authenticator.count_denial(denied))?;

@@ -132,7 +132,7 @@ fn download(path: &str, size: Option<u64>, content: FileContent) -> Reply {
 }
 
 pub(crate) fn set_header(reply: &mut Reply, name: HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::try_from(value) {
+    if let Ok(value) = HeaderValue::from_bytes(value.as_bytes()) {
         reply.headers_mut().insert(name, value);
     }
 }

@@ -95,7 +95,8 @@ mod tests {
             (Some([2; 32]), &*value, now, false),
             (None, &*value, now, false),
         ] {
-            let cookies = format!("other=ü; {COOKIE_NAME}={value}").try_into().unwrap();
+            let cookies =
+                format!("other=ü; {COOKIE_NAME}={value}").into_bytes().try_into().unwrap();
             let found = Sessions::new(key).find(&HeaderMap::from_iter([(COOKIE, cookies)]), at);
             let found = found.map(|session| session.authorization);
             assert_eq!(found, is_valid.then(|| header.clone()), "{key:?} {value}");

@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 /// Everything at the top level. A build and a node add [`LEFT_BEHIND`].
-const TOP_LEVEL: [&str; 20] = [
+const TOP_LEVEL: [&str; 21] = [
     ".ci",
     ".github",
     ".gitignore",
+    ".python-version",
     "Cargo.lock",
     "Cargo.toml",
     "LICENSE",

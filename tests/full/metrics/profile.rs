@@ -77,7 +77,7 @@ async fn folded_stacks_name_what_a_core_does() {
     // Most samples have each of these, so none is missed by chance. `run` is the event loop.
     assert!(named("store::start::"), "{text}");
     assert!(named(";run<(), runtime::executor::"), "{text}");
-    assert!(named(";http2::connection::"), "{text}");
+    assert!(named(";<http2::connection::Connection<"), "{text}");
     // The profiler's own frames are left out.
     assert!(!text.contains("perf_signal_handler"), "{text}");
     // The node still serves: the profiler's signals have not interrupted a call.

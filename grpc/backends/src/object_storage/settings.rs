@@ -181,7 +181,7 @@ fn http_options(
         }
         let invalid = || ObjectStorageSettingsError::Store(format!("{key} is not a valid header"));
         let name = HeaderName::from_bytes(key.as_bytes()).map_err(|_| invalid())?;
-        let mut value = HeaderValue::from_str(value).map_err(|_| invalid())?;
+        let mut value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?;
         value.set_sensitive(true);
         headers.insert(name, value);
     }

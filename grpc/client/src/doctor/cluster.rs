@@ -290,7 +290,7 @@ ok       copies    no entry has only one replica
         let members = ["n1", "n2", "n3", "n4"].map(|name| member(name, "0.1.0", Some(0))).into();
         let peers = vec![peer("n2", "", Vec::new()), peer("n3", "", Vec::new())];
         let found = found(members, &CheckResponse { peers, ..CheckResponse::default() });
-        assert!(found.contains("the first 2 of 4 nodes can call each other"), "{found}");
+        assert!(found.contains("2 of 4 nodes were checked, and no call has failed"), "{found}");
     }
 
     #[test]

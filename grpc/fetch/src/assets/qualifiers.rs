@@ -143,7 +143,8 @@ impl Qualifiers {
         }
         let name: HeaderName = name.parse().map_err(|_| malformed(qualifier))?;
         // The error does not say what is wrong: the value may be a secret.
-        let mut value = HeaderValue::from_str(value).map_err(|_| malformed(qualifier))?;
+        let mut value =
+            HeaderValue::from_bytes(value.as_bytes()).map_err(|_| malformed(qualifier))?;
         value.set_sensitive(true);
         if REFUSED_HEADERS.contains(&name.as_str()) {
             self.unsupported.push(qualifier.to_owned());
