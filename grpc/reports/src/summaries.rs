@@ -48,6 +48,13 @@ pub fn has_built_all(summary: &InvocationSummary) -> bool {
     summary.status() == Status::Succeeded || details(summary).exit_name == "TESTS_FAILED"
 }
 
+/// Whether Bazel's counts are complete, so that [`lookups`] needs no calls.
+pub fn has_all_lookups(summary: &InvocationSummary) -> bool {
+    has_built_all(summary)
+        && !details(summary).runners.is_empty()
+        && (summary.cache_hits, summary.cache_misses) != (0, 0)
+}
+
 /// The hits and misses of a build. Bazel reports its counts at the end, so until then they are the
 /// node's. Those also have the actions that a failure has ended.
 pub fn lookups(summary: &InvocationSummary, calls: Option<&BuildSummary>) -> (u64, u64) {

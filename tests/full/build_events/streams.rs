@@ -11,7 +11,10 @@ use proto::{
         invocation_target::Status as TargetStatus,
     },
 };
-use ringforge_tests::{binary, client::Client};
+use ringforge_tests::{
+    binary,
+    client::{Client, build_metadata, digest},
+};
 use std::{fs, io::Write, net::TcpListener, process::Command};
 use tonic::Code;
 
@@ -212,4 +215,24 @@ async fn a_later_command_with_the_same_invocation_id_replaces_the_earlier_one() 
     });
     builds.send(retry).await.unwrap();
     builds.assert_same("job", "whole").await;
+}
+
+#[tokio::test]
+async fn trends_count_the_lookups_of_more_builds_than_one_search_names() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, builds) = start_cache(directory.path(), &[]);
+    let client = node.client().await;
+    let run = async |number: u32| {
+        let id = format!("build-{number:04}");
+        client.get_result(&digest(b"absent"), &build_metadata(&id, "//a", "Cc")).await;
+        let build = GeneratedBuild { targets: 1, console_bytes: 0, ..build(&id) };
+        builds.send(build.requests()).await.unwrap();
+    };
+    stream::iter(0..1100).for_each_concurrent(16, run).await;
+    // Now the calls come from the index.
+    assert!(node.stop().success());
+    let (_node, builds) = start_cache(directory.path(), &[]);
+    let trends = builds.queries().get_trends(GetTrendsRequest::default()).await.unwrap();
+    let days = trends.into_inner().days;
+    assert_eq!(days.iter().map(|day| day.cache_misses).sum::<u64>(), 1100, "{days:?}");
 }

@@ -39,7 +39,7 @@ impl Builds {
             let filter = request.filter.unwrap_or_default();
             let (mut invocations, gaps) = this.find_invocations(&filter, count).await?;
             if !this.is_from_peer {
-                this.join_calls(&mut invocations).await?;
+                this.correct_lookups(&mut invocations).await?;
             }
             let unreachable_nodes = gaps.iter().map(|gap| gap.node.to_string()).collect();
             Ok(ListInvocationsResponse { invocations, unreachable_nodes })

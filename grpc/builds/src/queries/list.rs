@@ -5,10 +5,13 @@ use crate::{
     queries::{RecordedBuild, add_gaps},
 };
 use proto::node::{BuildSummary, CallFilter, InvocationFilter, InvocationSummary};
-use reports::summaries::{cpu_ms, lookups, source};
+use reports::summaries::{cpu_ms, has_all_lookups, lookups, source};
 use serde::Serialize;
 use std::{cmp::Reverse, collections::HashSet};
 use tonic::Status;
+
+/// Builds in one search for calls, which returns up to 1,000 records. A build may have several.
+const JOINED_MAX: usize = 200;
 
 #[derive(Default, Serialize)]
 pub struct Row {
@@ -53,7 +56,7 @@ impl Builds {
             }
             let is_cut = others.len() > count as usize;
             this.drop_builds_with_events(&mut others, &invocations).await?;
-            let calls = this.join_calls(&mut invocations).await?;
+            let calls = this.join_calls(invocations.iter_mut().collect()).await?;
             let rows = invocations.into_iter().zip(calls);
             let mut builds: Vec<_> =
                 rows.map(|(one, calls)| Row::with_events(one, calls)).collect();
@@ -68,27 +71,36 @@ impl Builds {
         .await
     }
 
-    /// Returns the calls of each invocation, and gives it the hits and misses of its report.
-    pub(super) async fn join_calls(
+    /// Gives each invocation the hits and misses of its report.
+    pub(super) async fn correct_lookups(
         &self,
         invocations: &mut [InvocationSummary],
+    ) -> Result<(), Status> {
+        let uncertain = invocations.iter_mut().filter(|one| !has_all_lookups(one));
+        self.join_calls(uncertain.collect()).await.map(drop)
+    }
+
+    /// The same, which also returns the calls of each.
+    async fn join_calls(
+        &self,
+        mut invocations: Vec<&mut InvocationSummary>,
     ) -> Result<Vec<Option<BuildSummary>>, Status> {
-        if invocations.is_empty() {
-            return Ok(Vec::new());
+        let mut calls = Vec::new();
+        for part in invocations.chunks_mut(JOINED_MAX) {
+            let ids = part.iter().map(|one| source(one).id.clone()).collect();
+            let filter = CallFilter { ids, ..CallFilter::default() };
+            let (builds, _) = self.find_builds(&filter, part.len() as u32).await?;
+            for one in part {
+                let all = builds.iter().map(|build| &build.summary);
+                // `--bes_instance_name` may put the events in another instance than the calls.
+                let own = all
+                    .filter(|build| build.id == source(one).id)
+                    .min_by_key(|build| build.instance_name != source(one).instance_name);
+                (one.cache_hits, one.cache_misses) = lookups(one, own);
+                calls.push(own.cloned());
+            }
         }
-        let ids = invocations.iter().map(|one| source(one).id.clone()).collect();
-        let filter = CallFilter { ids, ..CallFilter::default() };
-        let (builds, _) = self.find_builds(&filter, invocations.len() as u32).await?;
-        let join = |one: &mut InvocationSummary| {
-            let all = builds.iter().map(|build| &build.summary);
-            // `--bes_instance_name` may put the events in another instance than the calls.
-            let own = all
-                .filter(|build| build.id == source(one).id)
-                .min_by_key(|build| build.instance_name != source(one).instance_name);
-            (one.cache_hits, one.cache_misses) = lookups(one, own);
-            own.cloned()
-        };
-        Ok(invocations.iter_mut().map(join).collect())
+        Ok(calls)
     }
 
     /// The filter or the end of the page may have left their events out of `listed`.

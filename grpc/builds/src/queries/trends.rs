@@ -39,7 +39,7 @@ impl Builds {
                 add_gaps(&mut gaps, missing);
                 cursor.advance(&mut page, |one| details(one).started_ms);
                 page.retain(|one| matches!(one.status(), Status::Succeeded | Status::Failed));
-                this.join_calls(&mut page).await?;
+                this.correct_lookups(&mut page).await?;
                 for one in &page {
                     days.entry(details(one).started_ms / DAY_MS).or_default().add(one);
                 }
