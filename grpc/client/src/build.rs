@@ -3,7 +3,10 @@
 
 use crate::{
     build_events::{self, EventArguments, EventQueries, Report},
-    node_client::{self, ClientTlsArguments, NodeAddress, identity::resolve_build},
+    node_client::{
+        self, ClientTlsArguments, NodeAddress,
+        identity::{LATEST, latest_reported_build, resolve_build},
+    },
     output::{self, format_millis, paragraphs, table},
 };
 use base::text::{
@@ -64,7 +67,11 @@ pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
     let report = async |node| {
         let (id, instance) = match &arguments.id {
             Some(id) => {
-                let (id, instance) = resolve_build(&node, id, arguments.instance.clone()).await?;
+                let instance = arguments.instance.clone();
+                let (id, instance) = match id.as_str() {
+                    LATEST => latest_reported_build(&node, instance).await?,
+                    _ => resolve_build(&node, id, instance).await?,
+                };
                 (Some(id), instance)
             }
             None => (None, arguments.instance.clone()),

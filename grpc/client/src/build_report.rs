@@ -61,7 +61,8 @@ pub(super) fn time_text(build: &InvocationSummary) -> String {
         [part.name.to_owned(), format_millis(part.ms), share, "#".repeat(length as usize)]
     });
     let is_unknown = build.time_shares.is_some_and(|it| it.unknown_ms == build.duration_ms.max(1));
-    let note = "This needs the whole profile of a build by Bazel 7, 8 or 9.\n";
+    let note =
+        "This needs the whole profile of a build by Bazel 7, 8 or 9 that began its analysis.\n";
     table(["WHERE THE TIME WENT", "TOOK", "SHARE", ""], rows) + if is_unknown { note } else { "" }
 }
 

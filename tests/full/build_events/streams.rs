@@ -96,6 +96,8 @@ async fn history_and_trends_are_available_by_rpc_and_by_command() {
         ("--search green --json", "\"status\": \"SUCCEEDED\"", "branch-red"),
         ("--instance other", "no builds yet", "green"),
         ("red", "//package_0:target_0", "green"),
+        // It has made no call.
+        ("latest", "//package_0:target_0", "green"),
         ("red --json", "\"failed_tests\": 1", "green"),
         ("red --log", "[10 / 20]", "\u{1b}"),
         ("red --target //package_0:target_0", "libtarget_0.a", "package_5"),

@@ -134,3 +134,19 @@ fn a_cancelled_call_counts_only_while_nothing_else_runs() {
     let shares = divide(&profile(&spans), "9.0.0", 200);
     assert_eq!((shares.queue_ms, shares.execution_ms, shares.unknown_ms), (2000, 3000, 1000));
 }
+
+#[test]
+fn a_local_failure_has_the_time_of_the_calls_that_it_cancels() {
+    let whole = profile(&[
+        (CALL, "execute remotely", 1, 4, 10),
+        (ACTION, "a", 1, 4, 10),
+        (PATH, "action 'a'", 0, 4, 10),
+        ("local action execution", "", 2, 4, 10),
+        (ACTION, "b", 2, 4, 10),
+    ]);
+    let context =
+        ProfileContext { duration_ms: 11_000, version: "9.0.0", jobs: Some(9), is_cut_short: true };
+    let timeline = parse(whole.as_bytes(), &context);
+    assert_eq!(timeline.shares.map(|it| (it.execution_ms, it.unknown_ms)), Some((6000, 0)));
+    assert_eq!(timeline.critical_path, []);
+}

@@ -154,9 +154,16 @@ impl Spans {
         self.actions.push(Action { name_hash, thread, time });
     }
 
-    fn mark_untimed_calls(&mut self) {
+    pub(super) fn has_untimed_calls(&self) -> bool {
+        !self.untimed_calls.is_empty()
+    }
+
+    fn mark_untimed_calls(&mut self, is_cut_short: bool) {
+        // The action that has failed may be a local one.
+        let last_end = self.untimed_calls.iter().map(|(_, call)| call.end).max();
+        let cancelled_at = self.timed_calls_end.or(last_end.filter(|_| is_cut_short));
         for (thread, call) in std::mem::take(&mut self.untimed_calls) {
-            let is_last = self.timed_calls_end.is_some_and(|end| call.end + BARE_CALL_MAX >= end);
+            let is_last = cancelled_at.is_some_and(|end| call.end + BARE_CALL_MAX >= end);
             let activity = if is_last { Activity::Cancelled } else { Activity::Unknown };
             self.add_span(thread, SpanKind::Activity(activity), &call);
         }
@@ -196,7 +203,7 @@ impl Spans {
         if is_cut_short {
             self.critical_path.clear();
         }
-        self.mark_untimed_calls();
+        self.mark_untimed_calls(is_cut_short);
         let path_start = self.mark_critical_path();
         let completion = self.completion.unwrap_or(self.end);
         let window_end = self.launch.saturating_add_unsigned(duration_ms.saturating_mul(1000));

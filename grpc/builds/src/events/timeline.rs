@@ -97,6 +97,10 @@ pub(crate) fn parse(bytes: &[u8], context: &ProfileContext<'_>) -> Timeline {
         is_whole |= event.starts_with(b"]");
         line.clear();
     }
+    if context.is_cut_short && spans.has_untimed_calls() {
+        // Bazel counts the whole time of a cancelled action as if it had run.
+        profile.timeline.critical_path.clear();
+    }
     let major = context.version.split('.').next().and_then(|major| major.parse().ok());
     let is_known = is_whole && major.is_some_and(|major| KNOWN_VERSIONS.contains(&major));
     let divided = is_known.then(|| spans.divide(context)).flatten();

@@ -3,7 +3,8 @@
 use crate::{node_client::MESSAGE_BYTES_MAX, output, probe::PROBE_TOOL};
 use base::text::decode_percent;
 use proto::node::{
-    BuildSummary, CallFilter, ListBuildsRequest, ListBuildsResponse, builds_client::BuildsClient,
+    BuildSummary, CallFilter, InvocationFilter, ListBuildsRequest, ListBuildsResponse,
+    ListInvocationsRequest, builds_client::BuildsClient, invocations_client::InvocationsClient,
 };
 use protocol::{
     connection::GrpcConnection,
@@ -12,7 +13,7 @@ use protocol::{
     },
 };
 use reports::summaries::gaps_text;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Stands for the ID of the caller's latest build.
 pub(crate) const LATEST: &str = "latest";
@@ -20,6 +21,7 @@ pub(crate) const LATEST: &str = "latest";
 const OWN_TOOLS: [&str; 2] = [PROBE_TOOL, "reapi-load "];
 /// The builds that are searched for the caller's: few at first, then the node's maximum.
 const SEARCHED_BUILDS: [u32; 2] = [100, 10_000];
+const SEARCHED_INVOCATIONS: u32 = 1000;
 
 pub(crate) struct Identity {
     /// As in the node's log; `None` from an earlier version.
@@ -92,6 +94,34 @@ pub(crate) async fn latest_build(
     let text = "none of the recent builds is yours: `ringforge build` lists all";
     let gaps = gaps.map(|gaps| format!(". {gaps}"));
     Err(Status::not_found(text.to_owned() + &gaps.unwrap_or_default()))
+}
+
+/// As [`latest_build`], but a build counts even if it has only sent events, as one does that fails
+/// before its first action. Returns its ID and instance.
+pub(crate) async fn latest_reported_build(
+    node: &GrpcConnection,
+    instance_name: Option<String>,
+) -> Result<(String, Option<String>), Status> {
+    let with_calls = latest_build(node, instance_name.clone()).await;
+    let since_ms = match &with_calls {
+        Ok(build) => build.started_ms,
+        Err(status) if status.code() == Code::NotFound => 0,
+        Err(status) => return Err(status.clone()),
+    };
+    let filter = Some(InvocationFilter { instance_name, since_ms, ..InvocationFilter::default() });
+    let request = ListInvocationsRequest { filter, count: SEARCHED_INVOCATIONS };
+    let mut client =
+        InvocationsClient::new(node.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let later = match client.list_invocations(request).await {
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        listed => listed?.into_inner().invocations,
+    };
+    let caller = Identity::fetch(node).await?.caller;
+    let mut sources = later.into_iter().filter_map(|invocation| invocation.source);
+    match sources.find(|source| Some(&source.caller) == caller.as_ref()) {
+        Some(source) => Ok((source.id, Some(source.instance_name))),
+        None => with_calls.map(|build| (build.id, Some(build.instance_name))),
+    }
 }
 
 /// The ID that an argument means: itself, that in the URL of a build's page, or for [`LATEST`] that
