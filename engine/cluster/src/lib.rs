@@ -117,8 +117,10 @@ pub struct RebalancingEstimate {
 /// This node's part of the cluster's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OwnCache {
-    /// Bytes that the store may keep.
+    /// The store's capacity, which weights replica placement.
     pub bytes_max: u64,
+    /// Bytes that it may use now; for display.
+    pub limit_bytes: u64,
     /// Bytes that it keeps.
     pub bytes: u64,
     /// What fails together with this node; may be empty.
@@ -141,6 +143,7 @@ impl From<&OwnCache> for CacheState {
     fn from(cache: &OwnCache) -> Self {
         Self {
             bytes_max: cache.bytes_max,
+            limit_bytes: cache.limit_bytes,
             bytes: cache.bytes,
             zone: cache.zone.clone(),
             uncopied: cache.uncopied,

@@ -93,6 +93,7 @@ fn view_json(view: &ViewResponse) -> Value {
             "cache": state.and_then(|state| state.cache.as_ref()).map(|cache| json!({
                 "bytes": cache.bytes,
                 "bytes_max": cache.bytes_max,
+                "limit_bytes": cache.limit_bytes,
                 "zone": cache.zone,
                 "uncopied": cache.uncopied,
                 "moving": cache.moving,
@@ -200,7 +201,10 @@ fn member_row(view: &ViewResponse, member: &Member) -> [String; COLUMNS] {
         return row;
     };
     let cache = state.cache.as_ref();
-    let sizes = cache.map(|cache| [cache.bytes, cache.bytes_max].map(format_size).join(" of "));
+    let sizes = cache.map(|cache| {
+        let limit = if cache.limit_bytes > 0 { cache.limit_bytes } else { cache.bytes_max };
+        [cache.bytes, limit].map(format_size).join(" of ")
+    });
     let queue = view.queue.as_ref();
     let pools = queue.and_then(|queue| node_pools(queue, member));
     let draining = if state.draining || state.drained { "yes" } else { "no" };
@@ -279,6 +283,13 @@ CACHE               TO COPY  ROLE  POOLS  QUEUE
 -                   -        -     -      -
 ";
         assert_eq!(view_table(&view()), expect);
+    }
+
+    #[test]
+    fn the_cache_has_the_limit_of_its_page_and_not_the_size_of_its_disks() {
+        let mut view = view();
+        view.members[0].state.as_mut().unwrap().cache.as_mut().unwrap().limit_bytes = 5 << 30;
+        assert!(view_table(&view).contains("3.0 GiB of 5.0 GiB"));
     }
 
     #[test]

@@ -448,8 +448,12 @@ impl OwnCacheSource {
 
     fn read(&self, counters: Option<&ReplicationCounters>) -> OwnCache {
         let disks = self.disks.current();
+        let limit: u64 = disks.open_disks().map(|disk| disk.limit()).sum();
+        // Each change is gossiped, and the free space changes constantly. So 12 bits are kept.
+        let dropped_bits = limit.max(1).ilog2().saturating_sub(11);
         OwnCache {
             bytes_max: disks.capacity.max(1),
+            limit_bytes: limit >> dropped_bits << dropped_bits,
             bytes: disks.used_bytes(),
             failed_disks: disks.disks.iter().filter(|it| it.state == DiskState::Failed).count()
                 as u32,
