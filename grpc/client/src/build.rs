@@ -5,7 +5,7 @@ use crate::{
     build_events::{self, EventArguments, EventQueries, Report},
     node_client::{
         self, ClientTlsArguments, NodeAddress,
-        identity::{LATEST, latest_reported_build, resolve_build},
+        identity::{LATEST, LatestBuild, resolve_build},
     },
     output::{self, format_millis, paragraphs, table},
 };
@@ -69,7 +69,10 @@ pub(crate) fn run(arguments: &BuildArguments) -> anyhow::Result<()> {
             Some(id) => {
                 let instance = arguments.instance.clone();
                 let (id, instance) = match id.as_str() {
-                    LATEST => latest_reported_build(&node, instance).await?,
+                    LATEST => {
+                        let build = LatestBuild::find(&node, instance).await?.into_build()?;
+                        (build.id, Some(build.instance_name))
+                    }
                     _ => resolve_build(&node, id, instance).await?,
                 };
                 (Some(id), instance)

@@ -19,8 +19,8 @@ use proto::{
 use protocol::reapi::{REQUEST_METADATA_HEADER, digest_to_proto};
 use tonic::{Request, Status, metadata::MetadataValue};
 
-/// The tool that the node records for a probe, so that it is not taken for the caller's build.
-pub(crate) const PROBE_TOOL: &str = "ringforge-probe";
+/// The tool that the node shows for a probe. It has no invocation ID, and so counts as no build.
+const PROBE_TOOL: &str = "ringforge-probe";
 
 /// Returns the exit code. `properties` are sorted by name.
 pub(crate) async fn run_probe(

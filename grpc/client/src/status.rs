@@ -6,7 +6,7 @@ use crate::{
         self, NodeArguments,
         capabilities::{Capabilities, UNSETTLED_TEXT},
         credentials::connect_settings,
-        identity::{Identity, latest_build, pages_url},
+        identity::{LatestBuild, pages_url},
         saved_login::SavedLogin,
         workspace::has_line,
     },
@@ -89,24 +89,24 @@ async fn fetch(node: &GrpcConnection, instance: String, url: String) -> Result<N
     if capabilities.is_provisional {
         output::print_message(UNSETTLED_TEXT);
     }
-    let identity = if_available(Identity::fetch(node).await)?;
-    let latest = if_available(latest_build(node, None).await)?;
+    let latest = if_available(LatestBuild::find(node, None).await)?;
+    let identity = latest.as_ref().map(|latest| &latest.identity);
     Ok(NodeStatus {
-        pages: identity.as_ref().filter(|one| one.has_pages).map(|_| pages_url(&url)),
+        pages: identity.filter(|one| one.has_pages).map(|_| pages_url(&url)),
         node: url,
         instance,
-        caller: identity.and_then(|one| one.caller),
+        caller: identity.and_then(|one| one.caller.clone()),
         executes: capabilities.may_execute,
         stores_results: capabilities.may_store_results,
-        latest_build: latest.map(|build| build.id),
+        latest_build: latest.and_then(|latest| latest.into_build().ok()).map(|build| build.id),
     })
 }
 
-/// `None` if the server or the caller has no such builds.
+/// `None` if the server lists no builds, or none for this caller.
 fn if_available<T>(outcome: Result<T, Status>) -> Result<Option<T>, Status> {
-    use Code::{FailedPrecondition, NotFound, PermissionDenied, Unimplemented};
+    use Code::{PermissionDenied, Unimplemented};
     outcome.map(Some).or_else(|status| match status.code() {
-        FailedPrecondition | NotFound | PermissionDenied | Unimplemented => Ok(None),
+        PermissionDenied | Unimplemented => Ok(None),
         _ => Err(status),
     })
 }

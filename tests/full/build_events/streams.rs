@@ -4,7 +4,9 @@ use crate::build_events::{Builds, build, name, start_cache};
 use bench::GeneratedBuild;
 use futures_util::{StreamExt, stream};
 use proto::{
-    bes::publish_build_event_client::PublishBuildEventClient,
+    any::any,
+    bep::{self, build_event::Payload},
+    bes::{build_event::Event, publish_build_event_client::PublishBuildEventClient},
     node::{
         GetHistoryRequest, GetInvocationRequest, GetTrendsRequest, InvocationFilter,
         ListOutputsRequest, ReadConsoleRequest, ReadKeptFileRequest, invocation_summary::Status,
@@ -15,7 +17,7 @@ use ringforge_tests::{
     binary,
     client::{Client, build_metadata, digest},
 };
-use std::{fs, io::Write, net::TcpListener, process::Command};
+use std::{fs, io::Write, net::TcpListener, process::Command, time::UNIX_EPOCH};
 use tonic::Code;
 
 fn failing(id: &str, uri: &str) -> GeneratedBuild {
@@ -237,4 +239,29 @@ async fn trends_count_the_lookups_of_more_builds_than_one_search_names() {
     let trends = builds.queries().get_trends(GetTrendsRequest::default()).await.unwrap();
     let days = trends.into_inner().days;
     assert_eq!(days.iter().map(|day| day.cache_misses).sum::<u64>(), 1100, "{days:?}");
+}
+
+#[tokio::test]
+async fn the_latest_build_does_not_depend_on_the_clock_of_its_client() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, builds) = start_cache(directory.path(), &[]);
+    let client = node.client().await;
+    let hour = 3_600_000;
+    // A build with an offset sends only events, and one without makes only a call.
+    for (id, offset) in [("ahead", Some(hour)), ("calls", None), ("behind", Some(-hour))] {
+        if let Some(offset) = offset {
+            let start_time_millis = UNIX_EPOCH.elapsed().unwrap().as_millis() as i64 + offset;
+            let started = bep::BuildStarted { start_time_millis, ..Default::default() };
+            let event = bep::BuildEvent { id: None, payload: Some(Payload::Started(started)) };
+            builds.send([build(id).request(1, Event::BazelEvent(any(&event)))]).await.unwrap();
+        } else {
+            drop(client.get_result(&digest(b"a"), &build_metadata(id, "//:a", "Genrule")).await);
+        }
+        for (command, field) in [(&["build", "latest"][..], "id"), (&["status"], "latest_build")] {
+            let flags = ["--json", "--node", &node.address()];
+            let output = Command::new(binary()).args(command).args(flags).output().unwrap();
+            let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+            assert_eq!(answer[field], id, "{command:?}");
+        }
+    }
 }

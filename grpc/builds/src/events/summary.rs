@@ -38,6 +38,9 @@ pub(crate) fn apply(summary: &mut InvocationSummary, batch: &EventBatch) {
     }
     let latest = summary.received.last().map_or(0, |range| range.last);
     summary.missing_events = latest - ranges::count(&summary.received);
+    if summary.updated_ms == 0 {
+        summary.arrived_ms = batch.received_ms;
+    }
     summary.updated_ms = summary.updated_ms.max(batch.received_ms);
     summary.is_complete |= batch.state() == StreamState::Complete;
     let details = summary.details.get_or_insert_default();

@@ -1,10 +1,11 @@
 //! Who the caller is to a node, and which of its builds is the latest.
 
-use crate::{node_client::MESSAGE_BYTES_MAX, output, probe::PROBE_TOOL};
+use crate::{node_client::MESSAGE_BYTES_MAX, output};
 use base::text::decode_percent;
 use proto::node::{
-    BuildSummary, CallFilter, InvocationFilter, ListBuildsRequest, ListBuildsResponse,
-    ListInvocationsRequest, builds_client::BuildsClient, invocations_client::InvocationsClient,
+    BuildSummary, CallFilter, InvocationFilter, InvocationSource, ListBuildsRequest,
+    ListBuildsResponse, ListInvocationsRequest, builds_client::BuildsClient,
+    invocations_client::InvocationsClient,
 };
 use protocol::{
     connection::GrpcConnection,
@@ -17,11 +18,13 @@ use tonic::{Code, Status};
 
 /// Stands for the ID of the caller's latest build.
 pub(crate) const LATEST: &str = "latest";
-/// The tools of the actions that `ringforge doctor`, `login` and `bench` run.
-const OWN_TOOLS: [&str; 2] = [PROBE_TOOL, "reapi-load "];
+/// The tool of the actions that `ringforge bench` runs.
+const LOAD_TOOL: &str = "reapi-load ";
 /// The builds that are searched for the caller's: few at first, then the node's maximum.
-const SEARCHED_BUILDS: [u32; 2] = [100, 10_000];
-const SEARCHED_INVOCATIONS: u32 = 1000;
+const SEARCHED_BUILDS_FIRST: u32 = 100;
+const SEARCHED_BUILDS_MAX: u32 = 10_000;
+/// Those whose text has the caller's name, in the order of their clients' clocks.
+const SEARCHED_INVOCATIONS: u32 = 200;
 
 pub(crate) struct Identity {
     /// As in the node's log; `None` from an earlier version.
@@ -62,77 +65,104 @@ async fn list_builds(
     Ok((identity, response.into_inner()))
 }
 
-/// Warns on standard error if a node that may know a later build did not respond.
-///
-/// # Errors
-/// NOT_FOUND if the caller has no recent build.
-pub(crate) async fn latest_build(
-    node: &GrpcConnection,
-    instance: Option<String>,
-) -> Result<BuildSummary, Status> {
-    let mut gaps = None;
-    for count in SEARCHED_BUILDS {
-        let (identity, list) = list_builds(node, count, instance.clone()).await?;
-        let caller = identity.caller.ok_or_else(|| {
-            Status::failed_precondition("the node's version can't tell your builds: name an ID")
-        })?;
-        let is_all = list.builds.len() < count as usize;
-        let is_own = |build: &BuildSummary| {
-            build.caller == caller && !OWN_TOOLS.iter().any(|tool| build.tool.starts_with(tool))
-        };
-        gaps = gaps_text(&list.gaps);
-        if let Some(build) = list.builds.into_iter().find(is_own) {
-            if let Some(gaps) = gaps {
-                output::print_message(&format!("you may have a later build. {gaps}"));
-            }
-            return Ok(build);
-        }
-        if is_all {
-            break;
-        }
-    }
-    let text = "none of the recent builds is yours: `ringforge build` lists all";
-    let gaps = gaps.map(|gaps| format!(". {gaps}"));
-    Err(Status::not_found(text.to_owned() + &gaps.unwrap_or_default()))
+/// A build of the caller.
+pub(crate) struct OwnBuild {
+    pub id: String,
+    pub instance_name: String,
+    /// By a node's clock, because the client's may be wrong.
+    arrived_ms: i64,
 }
 
-/// As [`latest_build`], but a build counts even if it has only sent events, as one does that fails
-/// before its first action. Returns its ID and instance.
-pub(crate) async fn latest_reported_build(
-    node: &GrpcConnection,
-    instance_name: Option<String>,
-) -> Result<(String, Option<String>), Status> {
-    let with_calls = latest_build(node, instance_name.clone()).await;
-    let since_ms = match &with_calls {
-        Ok(build) => build.started_ms,
-        Err(status) if status.code() == Code::NotFound => 0,
-        Err(status) => return Err(status.clone()),
-    };
-    let filter = Some(InvocationFilter { instance_name, since_ms, ..InvocationFilter::default() });
-    let request = ListInvocationsRequest { filter, count: SEARCHED_INVOCATIONS };
-    let mut client =
-        InvocationsClient::new(node.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let later = match client.list_invocations(request).await {
-        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
-        listed => listed?.into_inner().invocations,
-    };
-    let caller = Identity::fetch(node).await?.caller;
-    let mut sources = later.into_iter().filter_map(|invocation| invocation.source);
-    match sources.find(|source| Some(&source.caller) == caller.as_ref()) {
-        Some(source) => Ok((source.id, Some(source.instance_name))),
-        None => with_calls.map(|build| (build.id, Some(build.instance_name))),
+/// The caller's latest build, as far as it has been searched for.
+pub(crate) struct LatestBuild {
+    pub identity: Identity,
+    found: Option<OwnBuild>,
+    /// The nodes that may know a later one.
+    gaps: Vec<String>,
+}
+
+impl LatestBuild {
+    /// Among the builds that have made calls.
+    async fn with_calls(node: &GrpcConnection, instance: Option<String>) -> Result<Self, Status> {
+        let mut count = SEARCHED_BUILDS_FIRST;
+        loop {
+            let (identity, list) = list_builds(node, count, instance.clone()).await?;
+            let is_all = list.builds.len() < count as usize || count == SEARCHED_BUILDS_MAX;
+            let own = list.builds.into_iter().find(|build| {
+                Some(&build.caller) == identity.caller.as_ref()
+                    && !build.tool.starts_with(LOAD_TOOL)
+            });
+            if own.is_some() || is_all || identity.caller.is_none() {
+                let found = own.map(|BuildSummary { id, instance_name, started_ms, .. }| {
+                    OwnBuild { id, instance_name, arrived_ms: started_ms }
+                });
+                return Ok(Self { identity, found, gaps: list.gaps });
+            }
+            count = SEARCHED_BUILDS_MAX;
+        }
+    }
+
+    /// A build also counts if it has only sent events, as one does that fails before its first
+    /// action.
+    pub(crate) async fn find(
+        node: &GrpcConnection,
+        instance_name: Option<String>,
+    ) -> Result<Self, Status> {
+        let mut latest = Self::with_calls(node, instance_name.clone()).await?;
+        let Some(caller) = &latest.identity.caller else { return Ok(latest) };
+        let filter =
+            InvocationFilter { instance_name, search: caller.clone(), ..Default::default() };
+        let request = ListInvocationsRequest { filter: Some(filter), count: SEARCHED_INVOCATIONS };
+        let mut client =
+            InvocationsClient::new(node.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let list = match client.list_invocations(request).await {
+            Err(status) if status.code() == Code::Unimplemented => return Ok(latest),
+            listed => listed?.into_inner(),
+        };
+        // Oldest first, so that the newest wins among those of a node that gives no arrival.
+        let own = list.invocations.into_iter().rev().filter_map(|invocation| {
+            let InvocationSource { id, instance_name, .. } =
+                invocation.source.filter(|source| source.caller == *caller)?;
+            Some(OwnBuild { id, instance_name, arrived_ms: invocation.arrived_ms })
+        });
+        latest.found = latest.found.into_iter().chain(own).max_by_key(|build| build.arrived_ms);
+        if latest.gaps.is_empty() {
+            let nodes = list.unreachable_nodes.iter();
+            latest.gaps = nodes.map(|node| format!("{node} does not respond")).collect();
+        }
+        Ok(latest)
+    }
+
+    /// Warns on standard error if a node that may know a later build did not respond.
+    ///
+    /// # Errors
+    /// NOT_FOUND if the caller has no recent build.
+    pub(crate) fn into_build(self) -> Result<OwnBuild, Status> {
+        if self.identity.caller.is_none() {
+            let text = "the node's version can't tell your builds: name an ID";
+            return Err(Status::failed_precondition(text));
+        }
+        let gaps = gaps_text(&self.gaps).map(|gaps| format!(". {gaps}"));
+        let Some(build) = self.found else {
+            let text = "none of the recent builds is yours: `ringforge build` lists all";
+            return Err(Status::not_found(text.to_owned() + &gaps.unwrap_or_default()));
+        };
+        if let Some(gaps) = gaps {
+            output::print_message(&format!("you may have a later build{gaps}"));
+        }
+        Ok(build)
     }
 }
 
 /// The ID that an argument means: itself, that in the URL of a build's page, or for [`LATEST`] that
-/// of the caller's latest build. A URL may name the instance too.
+/// of the caller's latest build with calls. A URL may name the instance too.
 pub(crate) async fn resolve_build(
     node: &GrpcConnection,
     argument: &str,
     instance: Option<String>,
 ) -> Result<(String, Option<String>), Status> {
     if argument == LATEST {
-        let build = latest_build(node, instance).await?;
+        let build = LatestBuild::with_calls(node, instance).await?.into_build()?;
         return Ok((build.id, Some(build.instance_name)));
     }
     if !is_url(argument) {
