@@ -50,21 +50,22 @@ pub fn has_built_all(summary: &InvocationSummary) -> bool {
 
 /// Whether Bazel's counts are complete, so that [`lookups`] needs no calls.
 pub fn has_all_lookups(summary: &InvocationSummary) -> bool {
-    has_built_all(summary)
-        && !details(summary).runners.is_empty()
-        && (summary.cache_hits, summary.cache_misses) != (0, 0)
+    has_built_all(summary) && has_counts(summary)
+}
+
+fn has_counts(summary: &InvocationSummary) -> bool {
+    !details(summary).runners.is_empty() && (summary.cache_hits, summary.cache_misses) != (0, 0)
 }
 
 /// The hits and misses of a build. Bazel reports its counts at the end, so until then they are the
 /// node's. Those also have the actions that a failure has ended.
 pub fn lookups(summary: &InvocationSummary, calls: Option<&BuildSummary>) -> (u64, u64) {
-    let at_node = calls.and_then(|calls| calls.counts.clone()).unwrap_or_default();
-    match (summary.cache_hits, summary.cache_misses) {
-        counts if counts == (0, 0) || details(summary).runners.is_empty() && calls.is_some() => {
-            (at_node.hits, at_node.misses)
-        }
-        (hits, misses) if has_built_all(summary) => (hits, misses),
-        (hits, misses) => (hits, misses.max(at_node.misses)),
+    let of_bazel = (summary.cache_hits, summary.cache_misses);
+    let Some(at_node) = calls.filter(|_| !has_all_lookups(summary)) else { return of_bazel };
+    let at_node = at_node.counts.clone().unwrap_or_default();
+    match has_counts(summary) {
+        true => (summary.cache_hits, summary.cache_misses.max(at_node.misses)),
+        false => (at_node.hits, at_node.misses),
     }
 }
 

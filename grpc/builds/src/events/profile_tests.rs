@@ -132,6 +132,7 @@ fn a_cancelled_call_counts_only_while_nothing_else_runs() {
         (ACTION, "b", 2, 4, 9),
     ];
     let shares = divide(&profile(&spans), "9.0.0", 200);
+    assert_eq!((shares.start_ms, shares.analysis_ms), (2000, 3000));
     assert_eq!((shares.queue_ms, shares.execution_ms, shares.unknown_ms), (2000, 3000, 1000));
 }
 

@@ -37,9 +37,9 @@ impl Builds {
         let count = if request.count == 0 { 100 } else { request.count.min(LISTED_MAX) };
         self.run(|this| async move {
             let filter = request.filter.unwrap_or_default();
-            let (mut invocations, gaps) = this.find_invocations(&filter, count).await?;
+            let (mut invocations, mut gaps) = this.find_invocations(&filter, count).await?;
             if !this.is_from_peer {
-                this.correct_lookups(&mut invocations).await?;
+                this.correct_lookups(&mut invocations, &mut gaps).await?;
             }
             let unreachable_nodes = gaps.iter().map(|gap| gap.node.to_string()).collect();
             Ok(ListInvocationsResponse { invocations, unreachable_nodes })

@@ -4,6 +4,7 @@ use crate::{
     Builds,
     queries::{RecordedBuild, add_gaps},
 };
+use backends::peers::queries::Gap;
 use proto::node::{BuildSummary, CallFilter, InvocationFilter, InvocationSummary};
 use reports::summaries::{cpu_ms, has_all_lookups, lookups, source};
 use serde::Serialize;
@@ -56,7 +57,7 @@ impl Builds {
             }
             let is_cut = others.len() > count as usize;
             this.drop_builds_with_events(&mut others, &invocations).await?;
-            let calls = this.join_calls(invocations.iter_mut().collect()).await?;
+            let calls = this.join_calls(invocations.iter_mut().collect(), &mut gaps).await?;
             let rows = invocations.into_iter().zip(calls);
             let mut builds: Vec<_> =
                 rows.map(|(one, calls)| Row::with_events(one, calls)).collect();
@@ -71,25 +72,29 @@ impl Builds {
         .await
     }
 
-    /// Gives each invocation the hits and misses of its report.
+    /// Gives each invocation the hits and misses of its report. Adds the nodes that may have more.
     pub(super) async fn correct_lookups(
         &self,
         invocations: &mut [InvocationSummary],
+        gaps: &mut Vec<Gap>,
     ) -> Result<(), Status> {
         let uncertain = invocations.iter_mut().filter(|one| !has_all_lookups(one));
-        self.join_calls(uncertain.collect()).await.map(drop)
+        self.join_calls(uncertain.collect(), gaps).await.map(drop)
     }
 
     /// The same, which also returns the calls of each.
     async fn join_calls(
         &self,
         mut invocations: Vec<&mut InvocationSummary>,
+        gaps: &mut Vec<Gap>,
     ) -> Result<Vec<Option<BuildSummary>>, Status> {
         let mut calls = Vec::new();
         for part in invocations.chunks_mut(JOINED_MAX) {
             let ids = part.iter().map(|one| source(one).id.clone()).collect();
             let filter = CallFilter { ids, ..CallFilter::default() };
-            let (builds, _) = self.find_builds(&filter, part.len() as u32).await?;
+            let (builds, mut missing) = self.find_builds(&filter, part.len() as u32).await?;
+            missing.retain(|gap| gaps.iter().all(|known| known.node != gap.node));
+            gaps.extend(missing);
             for one in part {
                 let all = builds.iter().map(|build| &build.summary);
                 // `--bes_instance_name` may put the events in another instance than the calls.

@@ -35,11 +35,11 @@ impl Builds {
             let (mut days, mut gaps) = (BTreeMap::<i64, Day>::new(), Vec::new());
             while let Some(before_ms) = cursor.next_page() {
                 let filter = InvocationFilter { before_ms, ..filter.clone() };
-                let (mut page, missing) = this.find_invocations(&filter, PAGE_BUILDS).await?;
-                add_gaps(&mut gaps, missing);
+                let (mut page, mut missing) = this.find_invocations(&filter, PAGE_BUILDS).await?;
                 cursor.advance(&mut page, |one| details(one).started_ms);
                 page.retain(|one| matches!(one.status(), Status::Succeeded | Status::Failed));
-                this.correct_lookups(&mut page).await?;
+                this.correct_lookups(&mut page, &mut missing).await?;
+                add_gaps(&mut gaps, missing);
                 for one in &page {
                     days.entry(details(one).started_ms / DAY_MS).or_default().add(one);
                 }
