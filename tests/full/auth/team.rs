@@ -334,6 +334,7 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
     for (command, printed, expected) in [
         ("cd a; ringforge login <~/one", "for this CI job", "one one - -"),
         ("cd b; ringforge login <~/two", "for this CI job", "one one two -"),
+        ("cd b; ringforge login <~/two", "set CI_JOB_ID", "one one two -"),
         ("cd c; ringforge logout", "not logged in", "one one two -"),
         ("cd a; HOME=~/container ringforge login <~/two", "token:two", "one one two -"),
         ("cd a; HOME=~/container ringforge logout", "Logged out", "one one two -"),
@@ -428,6 +429,33 @@ fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
     let conflicts =
         ["--remote_cache (.bazelrc:1) instead of", "--remote_header (.bazelrc:2) would"];
     ringforge_tests::assert_contains(&output, &conflicts);
+}
+
+#[test]
+fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
+    let team = Team::start(&[]);
+    team.shell.write("work/MODULE.bazel", "");
+    let request = format!(r#"{{"uri": "https://localhost:{}/a"}}"#, team.node.port());
+    let own = format!("build --remote_cache=grpcs://localhost:{}", team.node.port());
+    let header = "build --remote_header=key=secret";
+    let policy = format!("{header}\nstartup --invocation_policy=");
+    // The lines at the login, its flags, the lines at the build, and whether that is refused.
+    for (before, flags, after, is_refused) in [
+        (header, "", header, false),
+        ("", "", header, true),
+        (&policy, "", &policy, true),
+        (header, "--all-projects", header, true),
+        ("", "--all-projects", "test --bes_header=key=secret", true),
+        ("", "--all-projects", "build:old --remote_cache=old --remote_header=key=secret", false),
+        ("", "--all-projects", &format!("{own} --remote_header=x-proxy=a"), false),
+    ] {
+        team.shell.write("work/.bazelrc", before);
+        team.shell.run(&format!("cd work; ringforge logout; ringforge login {flags} <~/admin"));
+        team.shell.write("work/.bazelrc", after);
+        let output = team.shell.run(&format!("cd work; echo '{request}' | ringforge get || true"));
+        let seen = [output.contains("_header (.bazelrc:1)"), !output.contains("Bearer rf_")];
+        assert!(seen == [is_refused; 2] && !output.contains("secret"), "{flags} {after}: {output}");
+    }
 }
 
 #[test]

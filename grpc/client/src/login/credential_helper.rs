@@ -2,12 +2,13 @@
 //! reads the headers for that URI.
 
 use crate::{
-    login::netrc::netrc_authorization,
+    login::{netrc::netrc_authorization, project_flags::ProjectFlags},
     node_client::{
         ClientTlsArguments,
         ci_job::CiJob,
         credentials::{connect_settings, variable},
         saved_login::{OTHER_JOB_TEXT, SavedLogin},
+        workspace::find_workspace,
     },
     output,
 };
@@ -40,11 +41,28 @@ pub(crate) fn run() -> anyhow::Result<()> {
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
     let job = SavedLogin::of_job()?;
     let cached_for = if job.is_some() { CACHED_FOR_JOB } else { CACHED_FOR };
+    check_project(&uri)?;
     let headers = find_headers(&uri, job)?;
     let headers: BTreeMap<_, _> =
         headers.into_iter().map(|(name, value)| (name, [value])).collect();
     let expires = humantime::format_rfc3339_seconds(SystemTime::now() + cached_for).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
+}
+
+/// Bazel makes no call without this helper, so a refusal keeps the headers that no login has removed.
+fn check_project(uri: &str) -> anyhow::Result<()> {
+    let login = SavedLogin::current().ok().flatten().filter(|it| is_request_to(&it.node, uri));
+    let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };
+    let flags = ProjectFlags::read(&login, &root)?;
+    let headers = flags.sent_headers();
+    ensure!(
+        headers.is_empty(),
+        "Bazel would send {} to {}: run `ringforge login {}` in this workspace, or remove those lines",
+        flags.list(&headers),
+        login.node,
+        login.authority(),
+    );
+    Ok(())
 }
 
 fn find_headers(uri: &str, job: Option<SavedLogin>) -> anyhow::Result<Vec<(String, String)>> {

@@ -174,6 +174,10 @@ fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<S
         text +=
             "All jobs of this Unix user share it. Log in within a checkout to keep them apart.\n";
     }
+    if is_ci() && login.job.as_ref().is_some_and(|job| !job.has_id()) {
+        text += "If this job is killed, the next one in its checkout can use the login. To prevent \
+            that, set CI_JOB_ID in all steps to a value that differs for each job.\n";
+    }
     if let Some(root) = find_workspace() {
         text += &ProjectFlags::read(login, &root)?.overridden_text();
     }

@@ -212,6 +212,22 @@ impl<'a> ProjectFlags<'a> {
         conflicts
     }
 
+    /// The leftover headers that Bazel sends without any `--config`. A login of 1.1.0 has none,
+    /// because it leaves the project's other services in use.
+    pub(super) fn sent_headers(&self) -> Vec<&RcOption> {
+        let is_current = |it: &RcOption| self.is_own(it) && !it.config.is_empty();
+        let commands = BTreeSet::from_iter(self.files.options.iter().map(|it| &*it.command));
+        if !self.files.options.iter().any(|it| is_current(it) && self.names_node(it)) {
+            return Vec::new();
+        }
+        let used = commands.into_iter().flat_map(|command| self.files.in_effect(command, ""));
+        let used = BTreeSet::from_iter(used.map(std::ptr::from_ref));
+        let headers = self.leftovers().filter(|it| kind_of(it.name) == Some(Kind::Header));
+        headers
+            .filter(|it| used.contains(&std::ptr::from_ref(*it)) && !self.is_removed(it))
+            .collect()
+    }
+
     /// Without the values, which may be secrets.
     pub(super) fn list(&self, options: &[&RcOption]) -> String {
         let places = BTreeSet::from_iter(options.iter().map(|it| (&it.file, it.line, it.name)));

@@ -67,9 +67,14 @@ impl CiJob {
         Self { checkout, variables: job_variables() }
     }
 
+    /// Without one, it can't be told from a later job in its checkout.
+    pub(crate) fn has_id(&self) -> bool {
+        !self.variables.is_empty()
+    }
+
     /// Whether this process certainly belongs to the job.
     pub(crate) fn is_current(&self) -> bool {
-        !self.variables.is_empty() && self.variables == job_variables()
+        self.has_id() && self.variables == job_variables()
     }
 
     /// Whether this process certainly belongs to another.
