@@ -288,9 +288,15 @@ impl Facts {
         // Bazel's own actions need no slot.
         let remote = if self.executions == 0 { u64::MAX } else { self.executions };
         let wanted = self.evidence.concurrent_actions.min(remote);
+        // An operator adds a few machines, and not as many as Bazel has jobs.
+        let grown = if self.slots == 0 { wanted } else { wanted.min(2 * self.slots) };
         let farm = match self.slots {
             0 => String::new(),
-            slots if slots < wanted => format!(", and the farm now has {}", format_count(slots)),
+            slots if slots < wanted => format!(
+                ", and the farm now has {}. The saving is for {}",
+                format_count(slots),
+                format_count(grown)
+            ),
             slots => format!(
                 ". The farm now has {}, so it has grown since, or other work or memory limited it",
                 format_count(slots)
@@ -303,7 +309,7 @@ impl Facts {
             format_count(wanted),
         );
         let texts = ["Add executors", &text, "ringforge invite --machine", "/trends"];
-        let saved_ms = self.shares.queue_ms.min(self.saved_ms_max(wanted));
+        let saved_ms = self.shares.queue_ms.min(self.saved_ms_max(grown));
         (saved_ms > 0).then(|| advice(Kind::Slots, saved_ms, texts))
     }
 
@@ -391,6 +397,15 @@ mod tests {
             let found: Vec<_> = all.map(|it| (it.kind(), it.saved_ms / 1000)).collect();
             assert_eq!(found, Vec::from_iter(expected), "row {row}");
         }
+    }
+
+    #[test]
+    fn executors_count_as_twice_the_slots_and_so_rank_below_workers() {
+        let mut facts = Facts { slots: 2, lacks_workers: true, ..facts() };
+        (facts.shares.queue_ms, facts.shares.execution_ms) = (95_000, 5000);
+        facts.evidence.jvm_compilations = 100;
+        let found = Vec::from_iter(facts.advice().iter().map(|it| (it.kind(), it.saved_ms / 1000)));
+        assert_eq!(found, [(Kind::Slots, 50), (Kind::Workers, 70)]);
     }
 
     #[test]
