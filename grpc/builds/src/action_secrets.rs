@@ -16,31 +16,45 @@ use reports::{label::is_target, secrets::Secrets, summaries::action_digest};
 use tokio::sync::Semaphore;
 
 const ACTIONS_MAX: usize = 20_000;
+const TEST_MNEMONIC: &str = "TestRunner";
 
 /// Each search has the records of a build in memory.
 static SEARCHES: Semaphore = Semaphore::const_new(2);
 
+/// Whose output a text may have, besides that of successful actions which are no tests.
+pub(crate) struct ShownActions {
+    /// All actions of this target; may be empty.
+    pub target: String,
+    pub has_failures: bool,
+    pub has_passed_tests: bool,
+}
+
 impl BuildContext {
-    /// The secret variables of a build's failed actions, and of all actions of `target`.
-    pub async fn secrets_of_actions(&self, instance: &str, id: &str, target: &str) -> Secrets {
+    /// The secret variables of those actions. Text is withheld unless all are known of the target
+    /// and of failures. Other actions count as far as their commands can be read, because a hit
+    /// does not keep its command in the CAS, and most consoles quote some hit's warning.
+    pub(crate) async fn secrets_of_actions(
+        &self,
+        instance: &str,
+        id: &str,
+        shown: ShownActions,
+    ) -> Secrets {
         // Without the build's allow list, more values are masked.
         let mut secrets = self.secrets(instance, id).await.unwrap_or_default().only_allow_list();
         let permit = SEARCHES.acquire().await;
         let (reader, _caller) = Reader::new(Builds::of_node(self));
-        let [id, target] = [id, target].map(str::to_owned);
+        let filter = CallFilter { ids: vec![id.to_owned()], ..CallFilter::default() };
+        let needs_all = shown.has_failures || !shown.target.is_empty();
         let search = move || {
             let _permit = permit;
-            let builds =
-                reader.builds(CallFilter { ids: vec![id], ..CallFilter::default() }, 1).ok()?;
+            let builds = reader.builds(filter, 1);
             // A node may have failed before it replicated its record of the build.
-            if !reader.gaps().is_empty() {
-                return None;
+            let mut is_complete = builds.is_ok() && reader.gaps().is_empty();
+            for build in builds.iter().flatten() {
+                is_complete &= learn_commands(&reader, build, &shown, &mut secrets);
             }
-            builds
-                .iter()
-                .try_for_each(|build| learn_commands(&reader, build, &target, &mut secrets))?;
             secrets.update_searcher(0);
-            Some(secrets)
+            (is_complete || !needs_all).then_some(secrets)
         };
         let found = run_blocking(&self.node.control_runtime, search).await.flatten();
         found.unwrap_or_else(|| Secrets { is_incomplete: true, ..Secrets::default() })
@@ -60,24 +74,30 @@ impl BuildContext {
     }
 }
 
-/// `None` after a failed read, at the limit, and if a command with secrets has been evicted.
+/// False after a failed read, at the limit, and if a command with secrets has been evicted.
 fn learn_commands(
     reader: &Reader,
     build: &RecordedBuild,
-    target: &str,
+    shown: &ShownActions,
     secrets: &mut Secrets,
-) -> Option<()> {
+) -> bool {
     let records = reader.records(build);
-    let targets = records.iter().flat_map(|record| &record.targets);
-    let actions = targets.flat_map(|stored| {
-        let is_selected = !target.is_empty() && is_target(&stored.target, target);
-        stored.actions.iter().filter(move |action| is_selected || has_failed(action))
-    });
+    let (mut needed, mut others) = (Vec::new(), Vec::new());
+    for stored in records.iter().flat_map(|record| &record.targets) {
+        let is_selected = !shown.target.is_empty() && is_target(&stored.target, &shown.target);
+        let is_quoted = shown.has_passed_tests || stored.mnemonic != TEST_MNEMONIC;
+        for action in &stored.actions {
+            if is_selected || has_failed(action) {
+                needed.push(action);
+            } else if is_quoted && action.has_printed {
+                others.push(action);
+            }
+        }
+    }
+    let has_all = records.len() >= build.records.len() && needed.len() <= ACTIONS_MAX;
+    let actions = needed.into_iter().chain(others).take(ACTIONS_MAX);
     let (actions, mut has_unknown_secrets): (Vec<[Digest; 1]>, Vec<bool>) =
         actions.filter_map(|it| Some(([action_digest(it)?], it.has_secret_variables))).unzip();
-    if records.len() < build.records.len() || actions.len() > ACTIONS_MAX {
-        return None;
-    }
     let instance = &build.summary.instance_name;
     let mut found = Vec::new();
     reader.read(instance, &actions, |at, [action]: [Option<&Action>; 1]| {
@@ -91,6 +111,6 @@ fn learn_commands(
             has_unknown_secrets[places[at]] = false;
         }
     });
-    let is_complete = !reader.is_stopped() && !reader.has_failed_read();
-    (is_complete && !has_unknown_secrets.contains(&true)).then_some(())
+    let has_read_all = !reader.is_stopped() && !reader.has_failed_read();
+    has_all && has_read_all && !has_unknown_secrets.contains(&true)
 }

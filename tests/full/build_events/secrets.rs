@@ -366,6 +366,44 @@ async fn the_pages_and_commands_of_a_build_lose_the_values_that_only_a_rule_sets
 }
 
 #[tokio::test]
+async fn the_console_of_a_successful_build_loses_the_values_of_the_actions_that_printed() {
+    ringforge_tests::require_root!();
+    let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
+    let settings = [("METRICS__LISTEN", &*pages), ("EXECUTION__ENABLED", "true")];
+    let (node, builds) = start_cache(directory.path(), &settings);
+    let client = node.client().await;
+    for (mnemonic, option) in [("Genrule", "--jobs=2"), ("TestRunner", "--test_output=all")] {
+        let job = Job::shell(&format!("echo {mnemonic} got $DB_PASSWORD"));
+        let job = job.variable("DB_PASSWORD", "hunter2");
+        for kind in ["remote", "hit", "next-hit", "local"] {
+            let id = format!("{mnemonic}-{kind}");
+            let from = build_metadata(&id, "//:a", mnemonic);
+            match kind {
+                "remote" => drop(client.run_again(&job, &from).await),
+                "hit" | "next-hit" => drop(client.get_result(&job.digest(), &from).await.unwrap()),
+                _ => {
+                    let stdout_digest = client.put(["got hunter2\n".into()]).await.pop();
+                    let result = ActionResult { stdout_digest, ..Default::default() };
+                    client.put_result(&job.digest(), result, &from).await;
+                }
+            }
+            let mut events = events(0, &[option.to_owned()], "got hunter2\n");
+            let exit_code = bep::build_finished::ExitCode { name: "SUCCESS".into(), code: 0 };
+            let finished = bep::BuildFinished { exit_code: Some(exit_code), ..Default::default() };
+            let finished = bep::BuildEvent { id: None, payload: Some(Payload::Finished(finished)) };
+            events.insert(events.len() - 1, Event::BazelEvent(any(&finished)));
+            let stream = build(&id);
+            let requests = (1..).zip(events).map(|(at, event)| stream.request(at, event));
+            builds.send(requests).await.unwrap();
+            let download = page(&pages, &format!("/build/{id}/console.log")).await.1;
+            for text in [builds.console(&id).await, download] {
+                assert!(text.contains("redacted") && !text.contains("hunter2"), "{id}: {text}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
     ringforge_tests::require_root!();
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());

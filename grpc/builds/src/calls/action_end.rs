@@ -31,6 +31,8 @@ pub struct ActionEnd {
     pub is_refused: bool,
     /// See `BuildAction.has_secret_variables`.
     pub has_secret_variables: bool,
+    /// See `BuildAction.has_printed`.
+    pub has_printed: bool,
     /// See `BuildAction.output_hashes`.
     pub output_hashes: Vec<u64>,
     /// Whether this cluster executed it. Only then can the next three be trusted.
@@ -40,6 +42,14 @@ pub struct ActionEnd {
     pub cpu_microseconds: u64,
     /// In milliseconds since 1970.
     pub ended_ms: i64,
+}
+
+/// Whether a result has standard output or standard error.
+pub fn has_printed(result: &ActionResult) -> bool {
+    let mut digests = result.stdout_digest.iter().chain(&result.stderr_digest);
+    digests.any(|digest| digest.size_bytes > 0)
+        || !result.stdout_raw.is_empty()
+        || !result.stderr_raw.is_empty()
 }
 
 impl ActionEnd {
@@ -61,6 +71,7 @@ impl ActionEnd {
             action,
             is_refused: false,
             has_secret_variables: false,
+            has_printed: has_printed(result),
             output_hashes: outputs.map(|output| output.hash_prefix()).collect(),
             output: String::new(),
             lookup: None,

@@ -90,6 +90,11 @@ impl BuildCall {
         self.state.lock().counts.lookup = Some((action, is_hit));
     }
 
+    /// Notes that the result of the lookup has standard output or standard error.
+    pub fn note_printed(&self) {
+        self.state.lock().counts.has_printed = true;
+    }
+
     pub fn count_received(&self, bytes: u64) {
         self.state.lock().counts.received_bytes += bytes;
     }

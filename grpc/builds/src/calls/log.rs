@@ -61,6 +61,8 @@ pub(crate) struct CallCounts {
     pub(crate) sent_bytes: u64,
     /// The action whose result was looked up, and whether it was a hit.
     pub(crate) lookup: Option<(Digest, bool)>,
+    /// Whether that hit has standard output or standard error.
+    pub(crate) has_printed: bool,
     pub(crate) refusal: Option<Box<RefusedCalls>>,
 }
 
@@ -250,6 +252,7 @@ mod tests {
         received_bytes: 10,
         sent_bytes: 100,
         lookup: None,
+        has_printed: false,
         refusal: None,
     };
 

@@ -15,7 +15,7 @@ pub mod report;
 
 pub(crate) use self::log::{BuildEvent, CallLog, CallOrigin, LoggedCalls};
 pub use self::{
-    action_end::ActionEnd,
+    action_end::{ActionEnd, has_printed},
     call::{BuildCall, BuildCallEnd, HeadBuildCalls},
     log::{BuildLogs, CoreBuildLog},
 };

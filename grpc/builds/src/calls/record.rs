@@ -156,10 +156,12 @@ impl BuildRecord {
         *if *is_hit { &mut target.hits } else { &mut target.misses } += 1;
         if metadata.has_action
             && let Some(action) = self.action_mut(place, digest)
-            && action.lookup() == Lookup::Unknown
         {
-            action.set_lookup(if *is_hit { Lookup::Hit } else { Lookup::Miss });
-            action.looked_up_ms = ended_ms;
+            action.has_printed |= counts.has_printed;
+            if action.lookup() == Lookup::Unknown {
+                action.set_lookup(if *is_hit { Lookup::Hit } else { Lookup::Miss });
+                action.looked_up_ms = ended_ms;
+            }
         }
     }
 
@@ -216,6 +218,7 @@ impl BuildRecord {
         let bytes_before = variable_bytes(action);
         action.stored |= end.is_stored;
         action.has_secret_variables |= end.has_secret_variables;
+        action.has_printed |= end.has_printed;
         action.saved_ms = action.saved_ms.max(end.saved_ms);
         action.refused = end.is_refused;
         action.exit_code = end.exit_code;

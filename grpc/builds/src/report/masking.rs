@@ -1,7 +1,7 @@
 //! [`MaskedBuild`]: the texts of a build as a caller may see them. Logs of failures and the profile
 //! are kept with the build, without the secrets that its events declare. Others are in the CAS.
 
-use crate::{Builds, blocking::run_blocking};
+use crate::{Builds, action_secrets::ShownActions, blocking::run_blocking};
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::Access;
@@ -51,7 +51,7 @@ impl Builds {
 }
 
 impl MaskedBuild {
-    /// The values of the failed actions are masked, and those of all actions of `target`.
+    /// The values of the actions that the console may quote are masked, and all of `target`.
     pub async fn new(builds: Builds, mut invocation: Invocation, target: String) -> Self {
         let source = invocation.summary.as_ref().map(source).cloned().unwrap_or_default();
         let name = InvocationName { id: source.id, instance_name: Some(source.instance_name) };
@@ -67,14 +67,19 @@ impl MaskedBuild {
 
     pub async fn secrets_of_actions(&self) -> &Secrets {
         let read = async || {
-            let has_no_failure = self.invocation.summary.as_ref().is_some_and(|summary| {
+            let Invocation { summary, options, are_options_cut, .. } = &self.invocation;
+            let has_no_failure = summary.as_ref().is_some_and(|summary| {
                 summary.status() == BuildStatus::Succeeded && summary.flaky_tests == 0
             });
-            if self.target.is_empty() && has_no_failure {
-                return Secrets::default();
-            }
+            let test_output = options.iter().rev().find_map(|it| it.strip_prefix("--test_output="));
+            let shown = ShownActions {
+                target: self.target.clone(),
+                has_failures: !has_no_failure,
+                has_passed_tests: *are_options_cut
+                    || matches!(test_output, Some("all" | "streamed")),
+            };
             let (instance, id) = (self.name.instance_name(), &self.name.id);
-            self.builds.context.secrets_of_actions(instance, id, &self.target).await
+            self.builds.context.secrets_of_actions(instance, id, shown).await
         };
         self.secrets_of_actions.get_or_init(read).await
     }

@@ -62,6 +62,11 @@ impl ConsoleState {
         let is_variable = self.is_in_environment && !name.is_empty() && rest.starts_with('=');
         if !is_variable && !self.is_in_value {
             self.is_in_environment = content.ends_with("exec env - \\");
+            if content.contains("While parsing option ")
+                && let Some((option, reason)) = line.rsplit_once(": ")
+            {
+                return format!("{}: {}", redact_text(option, true), redact_text(reason, false));
+            }
             let lists_options =
                 content.contains(" options: ") || content.contains("config definition");
             return redact_text(line, lists_options);
@@ -89,6 +94,14 @@ mod tests {
                 "a options: --bes_header=a=* --jobs=2\r\n",
             ),
             ("a options: --define A_TOKEN=b c --d", "a options: --define A_TOKEN=* --d"),
+            (
+                "ERROR: While parsing option --define=swordfish: it needs a name",
+                "ERROR: While parsing option --define=*: it needs a name",
+            ),
+            (
+                "While parsing option --run_under=a 'b: c: d",
+                "While parsing option --run_under=*: d",
+            ),
             ("error: --token=b is too short", "error: --token=* is too short"),
             ("--test_env A=b\n--test_env=C=d", "--test_env A=*\n--test_env=C=*"),
             ("('--remote_header=a=b')\n", "('--remote_header=a=*\n"),

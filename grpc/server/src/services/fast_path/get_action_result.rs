@@ -8,7 +8,7 @@ use base::{
     digest::Digest,
     tier::results::{EDGE_HEADER, InlineOutputs},
 };
-use builds::calls::BuildCall;
+use builds::calls::{BuildCall, has_printed};
 use cache::{
     Cas,
     action_cache::{CompleteResult, add_confirmation},
@@ -31,6 +31,7 @@ const SIZE_NOT_KNOWN: i64 = -1;
 pub(crate) const NO_RESULT: &str = "no complete result is cached for this action";
 
 /// Fields of an ActionResult.
+const STDOUT_RAW: u32 = 5;
 const STDOUT_DIGEST: u32 = 6;
 const STDERR_DIGEST: u32 = 8;
 
@@ -58,6 +59,9 @@ pub(super) async fn serve(
     let found = find_complete_result(context, &blobs, action, &request.inline).await?;
     if let Some(build) = build {
         build.count_lookup(action, found.is_some());
+        if found.as_ref().is_some_and(may_have_printed) {
+            build.note_printed();
+        }
     }
     if context.executions.is_some() {
         if let Some(connection) = context.peering.as_ref().and_then(|_| head.connection()) {
@@ -99,6 +103,16 @@ async fn find_action(blobs: &Cas, request: &ResultRequest<'_>) -> Result<Digest,
             Ok(blobs.find_size(by_hash).await.map_err(blob_status)?.unwrap_or(by_hash))
         }
         None => parse_digest(request.action, function),
+    }
+}
+
+/// An encoded result is not decoded for this, so an empty stream counts too.
+fn may_have_printed(result: &CompleteResult) -> bool {
+    match result {
+        CompleteResult::Decoded(result) => has_printed(result),
+        CompleteResult::Encoded(result) => MessageFields::new(result)
+            .flatten()
+            .any(|(number, _)| (STDOUT_RAW..=STDERR_DIGEST).contains(&number)),
     }
 }
 
