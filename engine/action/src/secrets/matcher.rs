@@ -1,12 +1,13 @@
 //! Finds the values of secrets in text, also where a tool has quoted or indented them.
 //!
-//! 1. Each value is divided into the [pieces](super::pieces) that give it away.
+//! 1. Each value is divided into the [pieces](super::pieces) that give it away, and long tokens
+//!    also into fragments.
 //! 2. Each piece has a pattern for its text, and for its base64 at each alignment.
 //! 3. Each character of a pattern matches itself or any of its escapes ([`spellings_of`]).
 //! 4. One automaton finds the spellings of each pattern's first characters, and the rest is
 //!    compared at those places.
 
-use crate::secrets::pieces::{PIECE_BYTES_MIN, looks_random, parts_of};
+use crate::secrets::pieces::{PIECE_BYTES_MIN, fragments_of, looks_random, parts_of};
 use aho_corasick::{AhoCorasick, BuildError};
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
 use foldhash::{HashMap, HashSet};
@@ -29,6 +30,7 @@ struct Pattern {
     piece: usize,
     chars: Vec<char>,
     is_base64: bool,
+    is_fragment: bool,
 }
 
 /// A place at which a text has a piece.
@@ -37,6 +39,8 @@ pub(super) struct Match {
     /// The positions of the value and of the piece.
     pub(super) value: usize,
     pub(super) piece: usize,
+    /// Whether it has only a fragment of that piece.
+    pub(super) is_fragment: bool,
 }
 
 /// How a piece compares with the start of a text.
@@ -72,9 +76,13 @@ impl SecretMatcher {
         }
         let mut patterns = Vec::new();
         for (piece, (text, value)) in pieces.into_iter().enumerate() {
-            let encoded = base64_forms(&text).into_iter().map(|form| (form, true));
-            for (form, is_base64) in encoded.chain([(text, false)]) {
-                patterns.push(Pattern { value, piece, chars: form.chars().collect(), is_base64 });
+            let fragments = fragments_of(&text).into_iter().map(|fragment| (fragment, true));
+            for (text, is_fragment) in fragments.chain([(text, false)]) {
+                let encoded = base64_forms(&text).into_iter().map(|form| (form, true));
+                for (form, is_base64) in encoded.chain([(text, false)]) {
+                    let chars = form.chars().collect();
+                    patterns.push(Pattern { value, piece, chars, is_base64, is_fragment });
+                }
             }
         }
         patterns.retain(|pattern| !public.contains(&pattern.piece));
@@ -101,7 +109,8 @@ impl SecretMatcher {
     pub(super) fn find(&self, text: &[u8]) -> impl Iterator<Item = Match> {
         self.candidates(text).filter_map(move |(at, pattern)| {
             let range = at..at + self.compare(pattern, &text[at..]).length?;
-            Some(Match { range, value: pattern.value, piece: pattern.piece })
+            let Pattern { value, piece, is_fragment, .. } = *pattern;
+            Some(Match { range, value, piece, is_fragment })
         })
     }
 

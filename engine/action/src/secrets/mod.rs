@@ -4,6 +4,7 @@
 //! Masking keeps the length, so that offsets into live and stored output agree.
 
 mod documents;
+mod key_lines;
 mod matcher;
 mod names;
 mod pieces;
@@ -68,7 +69,7 @@ impl SecretValues {
 
     /// The numbers of the pieces that `text` has, in any spelling or encoding.
     pub fn pieces_in(&self, text: &[u8]) -> impl Iterator<Item = usize> {
-        self.matcher.find(text).map(|found| found.piece)
+        self.matcher.find(text).filter(|found| !found.is_fragment).map(|found| found.piece)
     }
 
     /// Sets the variables, in the place of others with the same names.
@@ -105,9 +106,10 @@ impl SecretValues {
         Ok(self.mask(&window).get(before..end).unwrap_or_default().to_vec())
     }
 
-    /// The name of a secret that `content` has.
-    pub fn find(&self, content: &[u8]) -> Option<&str> {
-        self.matcher.find(content).next().map(|found| &*self.secrets[found.value].0)
+    /// The name of a secret that `content` has. In a log, all that would be masked counts.
+    pub fn find(&self, content: &[u8], is_log: bool) -> Option<&str> {
+        let found = self.matcher.find(content).find(|found| is_log || !found.is_fragment)?;
+        Some(&self.secrets[found.value].0)
     }
 
     /// As [`Self::find`], for the first `size` bytes of a file.
@@ -115,13 +117,14 @@ impl SecretValues {
         &self,
         file: &File,
         size: u64,
+        is_log: bool,
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Option<&str>, ExecError> {
         for window in self.windows(file, size) {
             if is_cancelled() {
                 return Err(ExecError::Cancelled);
             }
-            if let Some(name) = self.find(&window?) {
+            if let Some(name) = self.find(&window?, is_log) {
                 return Ok(Some(name));
             }
         }
@@ -238,6 +241,24 @@ mod tests {
     }
 
     #[test]
+    fn a_wrapped_or_shortened_token_is_masked_in_logs_and_fails_no_artifact() {
+        use base64::{Engine, prelude::BASE64_STANDARD};
+        let token = "k3Jd8sLq0Zx7Wm2PRt9Yb4Nc6Hg1Fa5UvE7o";
+        let secrets = secrets(&[token]);
+        let header = BASE64_STANDARD.encode(format!("user:{token}"));
+        for (text, hidden_min) in [(token, 24), (&header, 28)] {
+            for cut in 0..text.len() {
+                let wrapped = format!("{}\n0040: {}", &text[..cut], &text[cut..]);
+                let masked = secrets.mask(wrapped.as_bytes());
+                let hidden = masked.iter().filter(|byte| **byte == MASK).count();
+                assert!(hidden >= hidden_min, "{wrapped}: {hidden}");
+            }
+        }
+        let found = [true, false].map(|is_log| secrets.find(&token.as_bytes()[..30], is_log));
+        assert_eq!(found, [Some("NAME"), None]);
+    }
+
+    #[test]
     fn a_stream_is_masked_alike_however_it_is_written_and_read() {
         let secrets = secrets(&["abcdefgh", "ghijklmnop"]);
         let text = b"abc abcdefghijklmnop abcdefgh abcde";
@@ -268,7 +289,7 @@ mod tests {
         for at in SEARCH_BYTES - 9..=SEARCH_BYTES {
             let file = tempfile::tempfile().unwrap();
             file.set_len(2 * SEARCH_BYTES as u64).unwrap();
-            let check = || secrets.find_in_file(&file, 2 * SEARCH_BYTES as u64, || false);
+            let check = || secrets.find_in_file(&file, 2 * SEARCH_BYTES as u64, false, || false);
             assert_eq!(check().unwrap(), None);
             file.write_all_at(b"abcdefgh", at as u64).unwrap();
             assert_eq!(check().unwrap(), Some("NAME"), "{at}");

@@ -3,12 +3,13 @@
 //!
 //! * It is the whole value.
 //! * It follows a name such as `password`, is the password of a URL, or is in a Kubernetes Secret.
-//! * It is a line of a private key.
+//! * It is a line of a private key, and has more than the public key.
 //! * It looks random ([`looks_random`]).
 //! * It is one of these within base64, or the base64 of a password decodes to it.
 
 use crate::secrets::{
     documents::{is_identifier, named_texts, unescape_xml},
+    key_lines::private_lines,
     names::is_secret_name,
 };
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
@@ -23,9 +24,14 @@ const JOINING_CHARS: [char; 4] = ['+', '-', '/', '_'];
 const JOINED_BYTES_MIN: usize = 24;
 /// The first words of JWTs and OpenSSH keys, which all of them have.
 const PUBLIC_STARTS: [&str; 3] = ["eyJhbGci", "eyJ0eXAi", "b3BlbnNzaC1rZXktdjE"];
+/// What the names of PEM blocks without a secret contain.
+const PUBLIC_BLOCKS: [&str; 3] = ["CERTIFICATE", "PUBLIC", "PARAMETERS"];
+/// A token of twice this length is also masked in fragments of it.
+const FRAGMENT_BYTES: usize = 12;
 /// Defaults and fillers that many programs contain.
 const PUBLIC_PASSWORDS: [&str; 5] =
     ["changeit", "changeme", "password", "postgres", "x-oauth-basic"];
+
 /// The parts of `value` that tools may print alone.
 pub(super) fn parts_of(value: &str) -> Vec<String> {
     let mut parts = Vec::new();
@@ -48,6 +54,18 @@ pub(super) fn parts_of(value: &str) -> Vec<String> {
     add_decoded(value, &texts, &mut parts);
     parts.retain(|part| part.len() >= PIECE_BYTES_MIN && !is_public(part));
     parts
+}
+
+/// Parts of a random token, by which a copy is masked that a tool has wrapped or shortened. They are
+/// too short to count as evidence.
+pub(super) fn fragments_of(piece: &str) -> Vec<String> {
+    let token = piece.trim_end_matches('=');
+    if token.len() < 2 * FRAGMENT_BYTES || !token.chars().all(is_in_token) || !looks_random(token) {
+        return Vec::new();
+    }
+    let starts = (0..token.len()).step_by(FRAGMENT_BYTES);
+    let starts = starts.map(|start| start.min(token.len() - FRAGMENT_BYTES));
+    starts.map(|start| token[start..][..FRAGMENT_BYTES].to_owned()).collect()
 }
 
 /// The password of a value that is USER:PASSWORD.
@@ -73,24 +91,34 @@ fn is_public(text: &str) -> bool {
 
 fn add_text(text: &str, parts: &mut Vec<String>) {
     let is_netrc = text.split_whitespace().any(|word| word == "login");
-    let mut pem_block = "";
+    let (mut pem_block, mut key_lines) = ("", None);
     let lines: Vec<_> = text.lines().collect();
     for (index, line) in lines.iter().map(|line| line.trim()).enumerate() {
         if let Some(boundary) = line.strip_prefix("-----") {
             pem_block = boundary.strip_prefix("BEGIN ").unwrap_or_default();
+            let below = pem_block.contains("PRIVATE KEY").then(|| &lines[index + 1..]);
+            key_lines =
+                below.and_then(private_lines).map(|it| index + 1 + it.start..=index + it.end);
             if line.matches("-----").count() == 2 {
                 continue;
             }
         }
         let is_pem_body = !pem_block.is_empty() && !line.contains([' ', ':']);
-        if is_pem_body && (pem_block.starts_with("CERTIFICATE") || pem_block.contains("PUBLIC")) {
+        let is_public = PUBLIC_BLOCKS.iter().any(|name| pem_block.contains(name))
+            || key_lines.as_ref().is_some_and(|private| !private.contains(&index));
+        if is_pem_body && is_public {
             continue;
         }
         parts.extend((is_pem_body && line.len() >= LONG_WORD_BYTES_MIN).then(|| line.to_owned()));
+        // A word of such a line may be in its public part.
+        if is_pem_body && key_lines.is_some() {
+            continue;
+        }
         add_named_values(&lines, index, is_netrc, parts);
         for password in line.split("://").skip(1).filter_map(url_password) {
             parts.extend([password.to_owned(), decode_percents(password)]);
         }
+        parts.extend(mysql_password(line).map(str::to_owned));
         // A line of a .pgpass is HOST:PORT:DATABASE:USER:PASSWORD.
         if let [_, port, _, _, password] = line.splitn(5, ':').collect::<Vec<_>>()[..]
             && (port == "*" || port.parse::<u16>().is_ok())
@@ -141,9 +169,10 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
         let (name, after) = rest[start..].split_at(length);
         let is_closing_tag = rest[..start].ends_with("</");
         rest = after;
-        // These name a login as USER:PASSWORD, in the files of curl and Yarn.
-        let is_login =
-            name.rsplit(['-', '.']).next() == Some("user") || name.ends_with("AuthIdent");
+        // These name a login as USER:PASSWORD, in the files of curl, Yarn and Bundler.
+        let is_login = name.rsplit(['-', '.']).next() == Some("user")
+            || name.ends_with("AuthIdent")
+            || name.starts_with("BUNDLE_") && name.contains("__") && !is_secret_name(name);
         let entry_value = next.strip_prefix("value:").filter(|_| rest.trim_end().len() <= 1);
         if let Some(value) = entry_value.filter(|_| is_secret_name(name) && name != "key") {
             parts.extend(assigned_values(value.trim_start()));
@@ -176,7 +205,7 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
                 let content = after[1..].split('<').next().unwrap_or_default();
                 vec![unescape_xml(content.trim())]
             }
-            None if is_pair || is_netrc && name == "password" => {
+            None if is_pair || is_netrc && name == "password" && !is_prose(line, after) => {
                 let first = || after.split_whitespace().next().map(str::to_owned);
                 Vec::from_iter(quoted(rest.trim_start()).or_else(first))
             }
@@ -185,6 +214,7 @@ fn add_named_values(lines: &[&str], index: usize, is_netrc: bool, parts: &mut Ve
             ),
         };
         parts.extend(values.iter().filter_map(|value| match is_login {
+            true if name.starts_with("BUNDLE_") => login_password(value).map(str::to_owned),
             true => value.split_once(':').map(|(_, password)| password.to_owned()),
             false => Some(value.clone()),
         }));
@@ -290,8 +320,18 @@ fn url_password(address: &str) -> Option<&str> {
     login.split_once(':').filter(|(user, password)| user != password).map(|(_, password)| password)
 }
 
+/// The password in the address of a MySQL server for Go, which is USER:PASSWORD@tcp(HOST)/NAME.
+fn mysql_password(line: &str) -> Option<&str> {
+    let (start, _) = line.split_once("@tcp(").or_else(|| line.split_once("@unix("))?;
+    let login = start.rsplit([' ', '"', '\'']).next()?;
+    login.split_once(':').map(|(_, password)| password)
+}
+
+fn is_in_token(char: char) -> bool {
+    char.is_ascii_alphanumeric() || JOINING_CHARS.contains(&char)
+}
+
 fn add_random_words(line: &str, parts: &mut Vec<String>) {
-    let is_in_token = |char: char| char.is_ascii_alphanumeric() || JOINING_CHARS.contains(&char);
     for token in line.split(|char| !is_in_token(char)) {
         let is_random = |word: &&str| word.len() >= PIECE_BYTES_MIN && looks_random(word);
         let words: Vec<_> = token.split(JOINING_CHARS).filter(is_random).collect();
@@ -369,6 +409,11 @@ mod tests {
                 &["Y2k6b3BlbnNlc2FtZQ", "Y2k6b3BlbnNlc2FtZQ==", "opensesame"],
             ),
             ("ci:opensesame", &["opensesame"]),
+            ("A=b\nDSN=ci:opensesame@tcp(db:3306)/app", &["opensesame"]),
+            ("---\nBUNDLE_GEMS__EXAMPLE: \"ci:opensesame\"", &["opensesame"]),
+            ("---\nBUNDLE_MIRROR__ALL: \"https://mirror.example\"", &[]),
+            ("# password rotation is due\nmachine a login ci password opensesame", &["opensesame"]),
+            ("-----BEGIN EC PARAMETERS-----\nk3Jd8sLq0Zx7\n-----END EC PARAMETERS-----", &[]),
             ("token = \"Bearer opensesame\"", &["Bearer opensesame", "opensesame"]),
             ("<key>CFBundleIdentifier</key>", &[]),
             ("always-auth=true\n//npm.example/:_authToken=opensesame", &["opensesame"]),

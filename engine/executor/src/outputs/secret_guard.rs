@@ -73,7 +73,8 @@ impl<'a> SecretGuard<'a> {
 
     /// Whether the content, the link target or the name of an output has a secret.
     pub(crate) fn finds(&mut self, output: &str, bytes: &[u8]) -> Result<bool, ExecError> {
-        self.search(output, |values| Ok(values.find(bytes).map(str::to_owned)))
+        let is_log = self.is_report;
+        self.search(output, |values| Ok(values.find(bytes, is_log).map(str::to_owned)))
     }
 
     /// As [`Self::finds`], for the first `size` bytes of a file.
@@ -84,8 +85,9 @@ impl<'a> SecretGuard<'a> {
         size: u64,
     ) -> Result<bool, ExecError> {
         let cancel = &self.job.cancel;
+        let is_log = self.is_report;
         self.search(output, |values| {
-            Ok(values.find_in_file(file, size, || is_cancelled(cancel))?.map(str::to_owned))
+            Ok(values.find_in_file(file, size, is_log, || is_cancelled(cancel))?.map(str::to_owned))
         })
     }
 
