@@ -236,7 +236,7 @@ execution:
   input_bytes_max: 64GiB
   # Maximum output files per action.
   output_files_max: 100000
-  # Maximum size of a file that an action writes.
+  # Maximum size of an output file. Other files count only toward sandbox.disk_bytes_max.
   output_bytes_max: 16GiB
   # Maximum size kept of an action's stdout, and of its stderr.
   stream_bytes_max: 64MiB

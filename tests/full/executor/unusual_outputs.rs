@@ -239,12 +239,16 @@ async fn outputs_above_the_limits_fail_the_action() {
     let job = Job::shell(many).outputs(&["o"]);
     let codes = [Code::ResourceExhausted, Code::FailedPrecondition, Code::InvalidArgument];
     assert_code(&node, &job, &codes, "50 files").await;
-    let job = Job::shell("head -c 2000000 /dev/zero > o").outputs(&["o"]);
-    let result = node.run(&job).await.result.unwrap();
-    assert_ne!(result.exit_code, 0, "a file above the limit cannot be written");
-    let job = Job::shell("truncate -s 100T o || dd if=/dev/null of=o bs=1 seek=1T").outputs(&["o"]);
-    let result = node.run(&job).await.result.unwrap();
-    assert_ne!(result.exit_code, 0, "a sparse file above the limit cannot be created");
+    // The last script hides a failed write.
+    for script in ["head -c 2M /dev/zero >o", "truncate -s 1T o", "head -c 2M /dev/zero >o || :"] {
+        assert_code(&node, &Job::shell(script).outputs(&["o"]), &codes, script).await;
+    }
+    let result = node.run(&Job::shell("truncate -s 100T o")).await.result.unwrap();
+    assert_ne!(result.exit_code, 0, "a file larger than any disk cannot be created");
+    let script = "head -c 2M /dev/zero >a; fallocate -l 3M b; truncate -s 1T c; stat -c %s a b c";
+    let result = node.expect_success(&Job::shell(&format!("set +e; {script}"))).await;
+    let sizes = digest(format!("{}\n{}\n{}\n", 2 << 20, 3 << 20, 1_u64 << 40).as_bytes());
+    assert_eq!(result.stdout_digest, Some(sizes), "other files are not cut off");
 }
 
 #[tokio::test]

@@ -8,10 +8,6 @@ use std::{fs::File, io, os::unix::fs::FileExt};
 /// How much of the end of each output stream is searched, in bytes.
 const SEARCHED_BYTES_MAX: u64 = 16 << 10;
 
-/// The exit code of a program that wrote more to a file than it may: 128 + SIGXFSZ.
-const FILE_TOO_LARGE_EXIT_CODE: i32 = 153;
-const FILE_TOO_LARGE: &str = "a file grew beyond execution.output_bytes_max";
-
 /// Errors about namespaces that name no errno, in lowercase: bwrap, Chromium, Nix, Podman.
 const NAMESPACE_ERRORS: [&str; 7] = [
     "no permissions to create a new namespace",
@@ -160,10 +156,9 @@ fn find_refusal(output: &str, end: CommandEnd) -> Option<&'static str> {
             && line.contains("socket")
             && line.contains("function not implemented")
     };
-    match (end.exit_code, end.scratch_limit) {
-        (FILE_TOO_LARGE_EXIT_CODE, _) => Some(FILE_TOO_LARGE),
-        (_, Some(ScratchLimit::Bytes)) => Some(TMP_BYTES),
-        (_, Some(ScratchLimit::Inodes)) => Some(TMP_INODES),
+    match end.scratch_limit {
+        Some(ScratchLimit::Bytes) => Some(TMP_BYTES),
+        Some(ScratchLimit::Inodes) => Some(TMP_INODES),
         _ if contains_any(&lowercase, &NAMESPACE_LIMIT_ERRORS) => Some(NAMESPACE_LIMIT),
         _ if !end.mode.namespaces && lacks_namespace(&lowercase) => Some(NO_NAMESPACES),
         _ if lowercase.lines().any(is_out_of_space) => Some(TMP_PERHAPS),
@@ -217,7 +212,7 @@ mod tests {
         let long = "x".repeat(100_000);
         for (stderr, exit_code, has_network, note) in [
             ("", 0, false, ""),
-            ("", 153, false, FILE_TOO_LARGE),
+            ("", 153, false, ""),
             ("cc: error\n", 1, false, ""),
             (curl, 6, false, NO_NETWORK),
             (curl, 6, true, ""),
