@@ -27,5 +27,6 @@ pub async fn supersede_by_upload(blobs: &Cas, action: Digest) -> cache::Result<(
         return Ok(());
     };
     let command = command_key(blobs.instance(), &message, action.function());
+    blobs.action_cache().note_evidence(command).await?;
     blobs.action_cache().supersede_runs(command, |_| true).await
 }

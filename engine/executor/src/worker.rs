@@ -218,7 +218,10 @@ impl Worker {
         let observed = run.reuse.and_then(|it| it.observed_run(run.used_inputs, &outcome));
         let tree = run.reuse.map(|candidate| candidate.tree.clone());
         let (reuse, inputs) = (context.reuse.as_ref(), context.input_reader());
-        EndedRun { reuse, inputs, action, outcome: &outcome, tree, observed }.record();
+        let mark = run.reuse.and_then(|candidate| candidate.mark.clone());
+        let is_forced = !job.attempt.accepts_reuse;
+        EndedRun { reuse, inputs, action, outcome: &outcome, tree, is_forced, observed, mark }
+            .record();
         outcome
     }
 

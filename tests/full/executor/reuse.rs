@@ -344,6 +344,63 @@ async fn a_forced_run_or_an_upload_with_another_result_supersedes_the_observed_r
     assert_eq!(original_of(&uploaded).await, None);
 }
 
+/// Waits for a `sleep` with this argument that is none of `known`, and returns its process.
+async fn next_sleeper(seconds: &str, known: &[String]) -> String {
+    let (line, mut found) = (format!("sleep\0{seconds}\0"), None);
+    let is_sleeper = |pid: &String| {
+        let own = fs::read(format!("/proc/{pid}/cmdline"));
+        own.is_ok_and(|own| own == line.as_bytes()) && !known.contains(pid)
+    };
+    eventually("the action sleeps", async || {
+        let all = fs::read_dir("/proc").unwrap().flatten();
+        found = all.flat_map(|entry| entry.file_name().into_string()).find(is_sleeper);
+        found.is_some()
+    })
+    .await;
+    found.unwrap()
+}
+
+#[tokio::test]
+async fn a_run_that_ends_after_newer_evidence_is_not_reused() {
+    require_root!();
+    let slots = [("EXECUTION__SLOTS", "2"), ("EXECUTION__CPUS_MAX", "2")];
+    let node = own_node(&[&SETTINGS[..], &slots].concat()).await;
+    let from = RequestMetadata::default();
+    for (number, evidence) in ["none", "failure", "repair", "upload"].into_iter().enumerate() {
+        // The test ends each run: with success by SIGTERM, and with a failure by SIGUSR1.
+        let seconds = format!("9{}{number}", std::process::id());
+        let script = format!("sleep {seconds} || test $? = 143; head -c9 /dev/urandom >out");
+        let job = Job::shell(&script).outputs(&["out"]);
+        let [older, newer, next] = [0, 1, 2].map(|number| version(&job, number));
+        let end = |signal: &str, pid: &str| {
+            assert!(Command::new("kill").args([signal, pid]).status().unwrap().success());
+        };
+        let meanwhile = async {
+            let known = [next_sleeper(&seconds, &[]).await];
+            if evidence == "upload" {
+                node.put([newer.encoded(), "local".into()]).await;
+                let result = result_with_files(&[("out", "local")]);
+                node.put_result(&newer.digest(), result, &from).await;
+            } else if evidence != "none" {
+                let signal = if evidence == "failure" { "-USR1" } else { "-TERM" };
+                let ended = async { end(signal, &next_sleeper(&seconds, &known).await) };
+                tokio::join!(node.run_again(&newer, &from), ended);
+            }
+            end("-TERM", &known[0]);
+        };
+        tokio::join!(node.expect_success(&older), meanwhile);
+        let ended = async {
+            end("-TERM", &next_sleeper(&seconds, &[]).await);
+            std::future::pending().await
+        };
+        let result = tokio::select! {
+            result = node.expect_success(&next) => result,
+            never = ended => never,
+        };
+        assert_eq!(reused_from(&result) == Some(name(&older)), evidence == "none", "{evidence}");
+    }
+}
+
 #[tokio::test]
 async fn a_mount_in_the_toolchain_or_an_edit_of_its_source_ends_reuse() {
     require_root!();

@@ -3,6 +3,7 @@
 
 use crate::{ActionCache, Cas};
 use base::digest::{Digest, DigestFunction, parse_digest_text};
+use bytes::Bytes;
 use prost::Message;
 use proto::{
     any::{any, of_any},
@@ -10,10 +11,11 @@ use proto::{
     reapi::{Action, ActionResult, ExecutedActionMetadata},
 };
 use store::blob::Result;
+use uuid::Uuid;
 
 const RUNS_INSTANCE: &str = "\0observed";
-/// The marks of excluded commands and superseded runs. They are records of their own, so that a
-/// concurrent update of the runs can't erase one.
+/// The marks of excluded commands, superseded runs and new evidence. They are records of their own,
+/// so that a concurrent update of the runs can't erase one.
 const EXCLUSIONS_INSTANCE: &str = "\0not-reused";
 
 impl ActionCache<'_> {
@@ -75,6 +77,22 @@ impl ActionCache<'_> {
         self.put_observed_runs(command, &ObservedRuns { runs }).await
     }
 
+    /// A value that changes with each [`Self::note_evidence`] for a command.
+    pub async fn evidence_mark(self, command: Digest) -> Result<Option<Bytes>> {
+        let records = self.internal(EXCLUSIONS_INSTANCE);
+        records.action_cache().get_record(mark_key(command), |it| Some(it.stdout_raw)).await
+    }
+
+    /// Tells the runs of a command that are still in progress of a forced run, a failure or an
+    /// upload. Call it before superseding the recorded ones. Returns the new mark.
+    pub async fn note_evidence(self, command: Digest) -> Result<Bytes> {
+        let stdout_raw = Bytes::copy_from_slice(Uuid::new_v4().as_bytes());
+        let record = ActionResult { stdout_raw, ..ActionResult::default() };
+        let records = self.internal(EXCLUSIONS_INSTANCE);
+        records.action_cache().put_entry(mark_key(command), &record).await?;
+        Ok(record.stdout_raw)
+    }
+
     pub(super) fn internal(self, instance: &str) -> Cas {
         self.cas.in_instance(instance).without_upstream()
     }
@@ -90,6 +108,10 @@ pub fn command_key(instance: &str, action: &Action, function: DigestFunction) ->
 
 fn run_key(run: &ObservedRun) -> Digest {
     Digest::of(&[run.action.as_bytes(), &run.result].concat())
+}
+
+fn mark_key(command: Digest) -> Digest {
+    Digest::of(&[&b"evidence"[..], command.hash()].concat())
 }
 
 pub(super) fn usage_of(result: &ActionResult) -> Option<ActionUsage> {

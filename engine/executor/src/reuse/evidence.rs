@@ -1,5 +1,8 @@
 //! Updates the observed runs of a command after a real run or an upload. The new result supersedes
 //! each equivalent run that has another one, so that the next commit undoes no repair or failure.
+//!
+//! A run that is still in progress has no record yet. So a forced run, a failure or an upload first
+//! changes a mark of the command, and each run checks that mark after it has recorded itself.
 
 use super::{RUNS_BYTES_MAX, RUNS_MAX, has_equal_inputs, hash_result};
 use crate::{
@@ -8,6 +11,7 @@ use crate::{
 };
 use action::{ExecError, ExecuteOutcome, PreparedAction};
 use base::digest::parse_digest_text;
+use bytes::Bytes;
 use futures_lite::future::block_on;
 use prost::Message;
 use proto::{node::ObservedRun, reapi::ActionResult};
@@ -22,8 +26,12 @@ pub(crate) struct EndedRun<'a> {
     pub(crate) outcome: &'a ExecuteOutcome,
     /// Its inputs, if reuse has read them already.
     pub(crate) tree: Option<Arc<Tree>>,
+    /// Whether its client has refused a cached result.
+    pub(crate) is_forced: bool,
     /// Set if it has succeeded, and was observed completely.
     pub(crate) observed: Option<ObservedRun>,
+    /// The command's mark of evidence before the run, if it was observed.
+    pub(crate) mark: Option<Bytes>,
 }
 
 impl EndedRun<'_> {
@@ -36,12 +44,21 @@ impl EndedRun<'_> {
     }
 
     fn update_runs(self) -> Result<(), ExecError> {
-        let Self { reuse, inputs, action, outcome, tree, observed } = self;
+        let Self { reuse, inputs, action, outcome, tree, is_forced, mut observed, mut mark } = self;
         let has_run = matches!(outcome.error, None | Some(ExecError::TimedOut));
         let Some(command) = action.reuse_key.filter(|_| has_run && action.is_isolated()) else {
             return Ok(());
         };
         let cache = action.blobs.action_cache();
+        let is_unchanged = |mark: &Option<Bytes>| {
+            block_on(cache.evidence_mark(command)).is_ok_and(|current| current == *mark)
+        };
+        let has_failed =
+            outcome.error.is_some() || outcome.result.iter().any(|it| it.exit_code != 0);
+        if is_forced || has_failed {
+            observed = observed.filter(|_| is_unchanged(&mark));
+            mark = Some(block_on(cache.note_evidence(command))?);
+        }
         let mut record = block_on(cache.get_observed_runs(command))?;
         let count = record.runs.len();
         let mut is_confirmed = false;
@@ -62,15 +79,19 @@ impl EndedRun<'_> {
         if observed.is_none() && record.runs.len() == count {
             return Ok(());
         }
-        let is_new = observed.is_some();
-        record.runs.splice(..0, observed);
+        record.runs.splice(..0, observed.clone());
         while record.runs.len() > RUNS_MAX || record.encoded_len() > RUNS_BYTES_MAX {
             record.runs.pop();
         }
         // A concurrent update may be lost. That only costs a run, because superseded ones are
         // marked apart from this record.
         block_on(cache.put_observed_runs(command, &record))?;
-        reuse.iter().filter(|_| is_new).for_each(|reuse| reuse.count_observed());
+        match observed {
+            // Its result is not cached yet, so it has not been reused meanwhile.
+            Some(run) if !is_unchanged(&mark) => block_on(cache.supersede_run(&run))?,
+            Some(_) => reuse.iter().for_each(|reuse| reuse.count_observed()),
+            None => {}
+        }
         Ok(())
     }
 }

@@ -39,6 +39,7 @@ use base::{
     digest::{Digest, DigestFunction, parse_digest_text},
     reapi::stages::{Timestamps, usage_from_metadata},
 };
+use bytes::Bytes;
 use futures_lite::future::block_on;
 use prost::Message;
 use proto::{
@@ -95,6 +96,8 @@ pub(crate) struct Candidate<'a> {
     host_files: Option<Arc<ToolchainScan>>,
     /// The run time of the command's latest observed run.
     last_run_time: Option<Duration>,
+    /// The command's mark of evidence before the run.
+    pub(crate) mark: Option<Bytes>,
     /// The run that step 1 has found, and its result.
     found: Option<(ObservedRun, ActionResult)>,
 }
@@ -129,6 +132,7 @@ impl Reuse {
             tree: context.inputs.read(action).ok()?,
             host_files,
             last_run_time: runs.first().map(|run| Duration::from_micros(run.run_microseconds)),
+            mark: block_on(cache.evidence_mark(command)).ok()?,
             found: None,
         };
         if !attempt.accepts_reuse {
