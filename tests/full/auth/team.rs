@@ -442,6 +442,8 @@ fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
     // The lines at the login, its flags, the lines at the build, and whether that is refused.
     for (before, flags, after, is_refused) in [
         (header, "", header, false),
+        ("build --remote_cache=old", "", header, false),
+        ("", "--all-projects", "build --remote_header=x-trace=team", false),
         ("", "", header, true),
         (&policy, "", &policy, true),
         (header, "--all-projects", header, true),
@@ -455,7 +457,13 @@ fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
         let output = team.shell.run(&format!("cd work; echo '{request}' | ringforge get || true"));
         let seen = [output.contains("_header (.bazelrc:1)"), !output.contains("Bearer rf_")];
         assert!(seen == [is_refused; 2] && !output.contains("secret"), "{flags} {after}: {output}");
+        assert_eq!(output.contains("_policy (.bazelrc:2)"), after == policy, "{output}");
     }
+    team.shell.write("work/.bazelrc", header);
+    team.shell.run("cd work; ringforge login <~/admin");
+    team.shell.write("work/.bazelrc", &policy);
+    let output = team.shell.run("cd work; ringforge doctor --node");
+    assert!(output.contains("Bazel refuses --invocation_policy (.bazelrc:2)"), "{output}");
 }
 
 #[test]

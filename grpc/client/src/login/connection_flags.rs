@@ -72,6 +72,10 @@ pub(super) fn kind_of(usual_name: &str) -> Option<Kind> {
     found.filter(|_| ![POLICY_FLAG, PROPERTIES_FLAG].contains(&usual_name))
 }
 
+pub(super) fn header_flags() -> impl Iterator<Item = &'static str> {
+    FLAGS.iter().filter(|(.., kind)| *kind == Kind::Header).map(|(name, ..)| *name)
+}
+
 /// The host and the path in a value of [`HELPER_FLAG`]. A host has no slash.
 pub(super) fn split_helper(value: &str) -> (Option<&str>, &str) {
     let both = value.split_once('=').filter(|(host, _)| !host.contains('/'));

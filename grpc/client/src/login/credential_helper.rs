@@ -23,10 +23,9 @@ use std::{
 };
 use tonic::transport::Uri;
 
-/// A running Bazel server asks again after this time, instead of half an hour.
-const CACHED_FOR: Duration = Duration::from_secs(60);
-/// The server may outlive a CI job that was killed, and the next job must not get its token.
-const CACHED_FOR_JOB: Duration = Duration::from_secs(3);
+/// A running Bazel server asks again after this time, instead of half an hour. It may outlive a CI
+/// job that was killed, or get another service's headers with the next commit.
+const CACHED_FOR: Duration = Duration::from_secs(3);
 const EVENTS_SERVICE: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
@@ -39,13 +38,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let request = serde_json::from_reader(io::stdin().take(REQUEST_BYTES_MAX));
     let Request { uri } =
         request.context(r#"expected {"uri": …} on standard input, from Bazel"#)?;
-    let job = SavedLogin::of_job()?;
-    let cached_for = if job.is_some() { CACHED_FOR_JOB } else { CACHED_FOR };
     check_project(&uri)?;
-    let headers = find_headers(&uri, job)?;
+    let headers = find_headers(&uri, SavedLogin::of_job()?)?;
     let headers: BTreeMap<_, _> =
         headers.into_iter().map(|(name, value)| (name, [value])).collect();
-    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + cached_for).to_string();
+    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + CACHED_FOR).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
 }
 
@@ -55,13 +52,17 @@ fn check_project(uri: &str) -> anyhow::Result<()> {
     let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };
     let flags = ProjectFlags::read(&login, &root)?;
     let headers = flags.sent_headers();
-    ensure!(
-        headers.is_empty(),
-        "Bazel would send {} to {}: run `ringforge login {}` in this workspace, or remove those lines",
-        flags.list(&headers),
-        login.node,
-        login.authority(),
-    );
+    let remedy = match flags.foreign_policy() {
+        Some(policy) => {
+            format!("remove those lines; no login can, beside {}", flags.list(&[policy]))
+        }
+        None => format!(
+            "run `ringforge login {}` in this workspace, or remove those lines",
+            login.authority()
+        ),
+    };
+    let lines = flags.list(&headers);
+    ensure!(headers.is_empty(), "Bazel would send {lines} to {}: {remedy}", login.node);
     Ok(())
 }
 

@@ -3,8 +3,8 @@
 use crate::{
     login::{
         connection_flags::{
-            HELPER_FLAG, Kind, PLAIN_LINES, POLICY_FLAG, PROPERTIES_FLAG, command_line, kind_of,
-            policy_line, split_helper, usual_name,
+            HELPER_FLAG, Kind, PLAIN_LINES, POLICY_FLAG, PROPERTIES_FLAG, command_line,
+            header_flags, kind_of, policy_line, split_helper, usual_name,
         },
         rc_files::{RcFiles, RcOption},
         scope::is_general,
@@ -12,6 +12,7 @@ use crate::{
     node_client::saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
 };
 use base::text::printable;
+use reports::secrets::patterns::is_secret_name;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -101,12 +102,22 @@ impl<'a> ProjectFlags<'a> {
         self.files.options.iter().find(|it| it.name == POLICY_FLAG && it.command == "startup")
     }
 
+    /// With one, the login can remove no flag.
+    pub(super) fn foreign_policy(&self) -> Option<&RcOption> {
+        let mut all = self.files.options.iter().filter(|it| it.command == "startup");
+        all.find(|it| it.name == POLICY_FLAG && !self.is_own(it))
+    }
+
     /// The lines that these projects need before the login's settings: for each command whose own
     /// lines would win, to clear another service's instance, and to remove the leftovers.
     pub(super) fn overrides(projects: &[Self]) -> String {
         let (mut lines, mut names) = (BTreeSet::new(), BTreeSet::new());
         for project in projects {
             project.compare("", |command, option, is_used| {
+                // That service's headers may also come from the command line or a `--bazelrc`.
+                if kind_of(option.name) == Some(Kind::Endpoint) {
+                    names.extend(header_flags());
+                }
                 if kind_of(option.name) == Some(Kind::Instance) {
                     lines.extend(PLAIN_LINES.map(|start| format!("{start} --{}=\n", option.name)));
                 } else if is_used {
@@ -161,10 +172,14 @@ impl<'a> ProjectFlags<'a> {
             options.retain(|option| !option.file.starts_with(&self.login_directory));
             (!options.is_empty()).then(|| format!("{start}: {}.\n", self.list(&options)))
         };
-        [("It overrides", overridden), (ignores, removed)]
-            .into_iter()
-            .filter_map(sentence)
-            .collect()
+        let sentences = [("It overrides", overridden), (ignores, removed)].into_iter();
+        let mut text: String = sentences.filter_map(sentence).collect();
+        let policy = self.policy().filter(|policy| self.is_own(policy));
+        if policy.is_some_and(|policy| header_flags().all(|name| policy.value.contains(name))) {
+            text +=
+                "Bazel sends no --remote_header or other extra header here, until you log out.\n";
+        }
+        text
     }
 
     /// The lines with which Bazel does not use the login, or gives the node what is not meant for
@@ -204,6 +219,13 @@ impl<'a> ProjectFlags<'a> {
             ),
         };
         let mut conflicts: Vec<_> = by_config.into_iter().map(describe).collect();
+        let has_policy = |it: &RcOption| it.name == POLICY_FLAG && self.is_own(it);
+        if let Some(policy) = self.foreign_policy()
+            && self.files.options.iter().any(has_policy)
+        {
+            let text = format!("Bazel refuses {} beside that of the login", self.list(&[policy]));
+            conflicts.push((text, "log in again here"));
+        }
         let left: Vec<_> = self.leftovers().filter(|option| !self.is_removed(option)).collect();
         if !left.is_empty() {
             let text = format!("{} would also apply to this node", self.list(&left));
@@ -222,10 +244,14 @@ impl<'a> ProjectFlags<'a> {
         }
         let used = commands.into_iter().flat_map(|command| self.files.in_effect(command, ""));
         let used = BTreeSet::from_iter(used.map(std::ptr::from_ref));
+        // Without another service in sight, a harmless header may be meant for a proxy.
+        let names_other = self.has_endpoint(false);
+        let is_foreign = |it: &RcOption| {
+            names_other || is_secret_name(it.value.split('=').next().unwrap_or_default())
+        };
         let headers = self.leftovers().filter(|it| kind_of(it.name) == Some(Kind::Header));
-        headers
-            .filter(|it| used.contains(&std::ptr::from_ref(*it)) && !self.is_removed(it))
-            .collect()
+        let headers = headers.filter(|it| used.contains(&std::ptr::from_ref(*it)));
+        headers.filter(|it| is_foreign(it) && !self.is_removed(it)).collect()
     }
 
     /// Without the values, which may be secrets.
