@@ -95,6 +95,8 @@ fn learn_commands(
         }
     }
     let has_all = records.len() >= build.records.len() && needed.len() <= ACTIONS_MAX;
+    needed.retain(|action| action_digest(action).is_some());
+    let needed_count = needed.len();
     let actions = needed.into_iter().chain(others).take(ACTIONS_MAX);
     let (actions, mut has_unknown_secrets): (Vec<[Digest; 1]>, Vec<bool>) =
         actions.filter_map(|it| Some(([action_digest(it)?], it.has_secret_variables))).unzip();
@@ -107,7 +109,10 @@ fn learn_commands(
     let (commands, places): (Vec<_>, Vec<usize>) = found.into_iter().unzip();
     reader.read(instance, &commands, |at, [command]: [Option<&Command>; 1]| {
         if let Some(command) = command {
-            secrets.learn_variables(command);
+            match places[at] < needed_count {
+                true => secrets.learn_variables(command),
+                false => secrets.learn_credentials(command),
+            }
             has_unknown_secrets[places[at]] = false;
         }
     });

@@ -91,7 +91,8 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
     let id = event.id.and_then(|id| id.id);
     if let Some(Id::Pattern(pattern)) = &id {
-        let all = name(&pattern.pattern.join(" "));
+        // Bazel takes a misplaced value of an option for a pattern.
+        let all = name(&out.facts.secrets.redact_arguments(&pattern.pattern).join(" "));
         let patterns = detail(&all) + if all.len() > DETAIL_BYTES_MAX { "…" } else { "" };
         out.add_details(InvocationDetails { patterns, ..Default::default() });
         out.add(Content::Patterns(out.option_list(&pattern.pattern)));
@@ -356,7 +357,7 @@ impl Converted<'_> {
             Id::TestSummary(id) => &id.label,
             Id::UnconfiguredLabel(id) => &id.label,
             Id::ConfiguredLabel(id) => &id.label,
-            Id::Pattern(id) => &id.pattern.join(" "),
+            Id::Pattern(id) => &self.facts.secrets.redact_arguments(&id.pattern).join(" "),
             _ => return,
         };
         if matches!(id, Id::TargetConfigured(_)) {

@@ -123,12 +123,13 @@ impl MaskedBuild {
 
     async fn shard_advice(&self, facts: &Facts) -> Option<Advice> {
         let label = facts.evidence.lone_action.strip_prefix("Testing ")?;
+        let width = facts.slots.min(concurrent_tests_max(&self.invocation.options));
         let (name, target) = (Some(self.name.clone()), label.to_owned());
         let request = GetInvocationRequest { name, target, ..GetInvocationRequest::default() };
         let test = self.builds.invocation(request).await.ok()?.targets.pop()?;
         let [attempt] = &test.attempts[..] else { return None };
         let cases = self.parse_file(attempt.xml.as_ref()?, parse_test_cases).await?.times_ms()?;
-        let (count, saved_ms) = choose_shards(&cases, attempt.duration_ms, facts.slots)?;
+        let (count, saved_ms) = choose_shards(&cases, attempt.duration_ms, width)?;
         let text = format!(
             "For {}, nothing but {label} was running. Its {} cases can run side by side, if its \
              test runner supports shards. This line belongs in the target.",
@@ -197,6 +198,18 @@ fn avoidable_cause(explained: &BuildExplanation) -> Option<(&MissCause, u64)> {
     let of_others = explained.causes.iter().map(misses).sum::<u64>() - misses(cause);
     let own = explained.misses.saturating_sub(of_others + explained.more_causes);
     Some((cause, own.min(misses(cause))))
+}
+
+/// How many shards Bazel's options let run concurrently.
+fn concurrent_tests_max(options: &[String]) -> u64 {
+    let value = |flag: &str| options.iter().rev().find_map(|option| option.strip_prefix(flag));
+    if value("--test_output=") == Some("streamed")
+        || value("--test_sharding_strategy=") == Some("disabled")
+        || value("--test_strategy=") == Some("exclusive")
+    {
+        return 1;
+    }
+    value("--jobs=").and_then(|jobs| jobs.parse().ok()).unwrap_or(u64::MAX)
 }
 
 /// The fewest shards that save nearly as much as any number, and that time. Test runners deal the
@@ -298,7 +311,7 @@ impl Facts {
                 format_count(grown)
             ),
             slots => format!(
-                ". The farm now has {}, so it has grown since, or other work or memory limited it",
+                ". The farm now has {}, so it has grown since, or other work, CPUs or memory limited it",
                 format_count(slots)
             ),
         };
@@ -412,6 +425,19 @@ mod tests {
     fn hits_save_the_critical_path_only_if_no_miss_remains() {
         let saved = [10, 95, 100].map(|avoided| facts().saved_by_hits(avoided, 100));
         assert_eq!(saved, [10_000, 90_000, 100_000]);
+    }
+
+    #[test]
+    fn shards_need_options_that_let_them_run_concurrently() {
+        for (options, expected) in [
+            ("--test_output=streamed", 1),
+            ("--test_sharding_strategy=disabled", 1),
+            ("--jobs=200 --jobs=3", 3),
+            ("--test_output=streamed --test_output=errors --jobs=auto", u64::MAX),
+        ] {
+            let options = Vec::from_iter(options.split(' ').map(str::to_owned));
+            assert_eq!(concurrent_tests_max(&options), expected, "{options:?}");
+        }
     }
 
     #[test]

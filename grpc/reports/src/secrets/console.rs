@@ -102,6 +102,7 @@ mod tests {
                 "While parsing option --run_under=a 'b: c: d",
                 "While parsing option --run_under=*: d",
             ),
+            ("ERROR: --headr=authorization=Bearer a :: b", "ERROR: --headr=authorization=*"),
             ("error: --token=b is too short", "error: --token=* is too short"),
             ("--test_env A=b\n--test_env=C=d", "--test_env A=*\n--test_env=C=*"),
             ("('--remote_header=a=b')\n", "('--remote_header=a=*\n"),

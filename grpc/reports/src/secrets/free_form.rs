@@ -40,6 +40,11 @@ pub(super) fn find_value(text: &str, value_bytes: fn(&str) -> usize) -> Option<F
         ("--define" | "--build_metadata", Some(value)) => (key, value),
         ("--test_arg", Some(value)) if key.starts_with("--") => (&option[2..], value),
         ("--define" | "--build_metadata" | "--test_arg" | "--run_under", _) => (&option[2..], rest),
+        ("--workspace_status_command", _)
+            if !secret_parts("", &rest[..value_bytes(rest)]).is_empty() =>
+        {
+            (&option[2..], rest)
+        }
         _ => return None,
     };
     let whole = &value[..value_bytes(value)];

@@ -26,8 +26,8 @@ use self::{
     fingerprints::{Fingerprint, Fingerprints},
     free_form::FreeFormValue,
     patterns::{
-        PRIVATE_KEY, has_random_word, is_identifier, is_revision_name, is_secret_name, redact_text,
-        secret_starts, split_name, url_secrets,
+        PRIVATE_KEY, ends_with_scheme, has_random_word, is_identifier, is_revision_name,
+        is_secret_name, redact_text, secret_starts, split_name, url_secrets,
     },
 };
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
@@ -54,6 +54,7 @@ const COMMON_PASSWORDS: [&str; 6] =
     ["postgres", "password", "example", "testing", "default", "docker"];
 const FINGERPRINTS_MAX: usize = 50_000;
 const INHERITED_VARIABLES_MAX: usize = 1000;
+const FILE_ENDINGS: [&str; 3] = ["_FILE", "_PATH", "_DIR"];
 const TEST_WRAPPER: &str = "tools/test/test-setup.sh";
 const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
 /// Options whose values become part of commands, besides `--copt` and its like.
@@ -136,6 +137,19 @@ impl Secrets {
         }
     }
 
+    /// As [`Self::learn_variables`], but a value needs a name that says so. With the commands of
+    /// many actions, ordinary values would garble the messages of the others.
+    pub fn learn_credentials(&mut self, command: &Command) {
+        let all = command.environment_variables.iter();
+        let named = all.filter(|EnvironmentVariable { name, value }| {
+            let names_file = FILE_ENDINGS.iter().any(|ending| name.ends_with(ending));
+            is_secret_name(name) && !is_identifier(name, value) && !names_file
+                || !url_secrets(value).is_empty()
+        });
+        let environment_variables = named.cloned().collect();
+        self.learn_variables(&Command { environment_variables, ..Command::default() });
+    }
+
     pub fn is_empty(&self) -> bool {
         self.pieces.is_empty() && self.fingerprints.is_empty() && !self.is_incomplete
     }
@@ -168,6 +182,12 @@ impl Secrets {
         }
         for (option, start) in options.iter().zip(secret_starts(options)) {
             self.learn_option(option, start);
+        }
+        // Without quotes, a token after its scheme becomes a word of its own.
+        for [_, token] in options.array_windows().filter(|[option, _]| ends_with_scheme(option)) {
+            let from_file =
+                token.strip_prefix("--default_override=").and_then(|it| it.split_once('='));
+            self.add(from_file.map_or(token, |(_, word)| word), false);
         }
         self.update_searcher(known);
     }

@@ -33,7 +33,7 @@ const NAME_BYTES_MAX: usize = 200;
 const WORD_BYTES_MAX: usize = 15;
 const RANDOM_WORD_BYTES_MIN: usize = 12;
 
-pub(crate) fn is_secret_name(name: &str) -> bool {
+pub fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     // `PWD` alone is a directory.
     name.contains("_pwd")
@@ -108,6 +108,13 @@ pub fn redact_file_line(line: &str) -> String {
     redact_text(line, false)
 }
 
+/// Whether a text ends with the scheme of an `authorization` header, which precedes the token.
+pub(super) fn ends_with_scheme(text: &str) -> bool {
+    let last = text.rsplit('=').next().unwrap_or_default();
+    ["bearer", "basic"].iter().any(|scheme| last.eq_ignore_ascii_case(scheme))
+        && text.to_ascii_lowercase().contains("authorization=")
+}
+
 /// For each argument, where a secret begins that reaches to its end.
 pub(crate) fn secret_starts(arguments: &[String]) -> impl Iterator<Item = Option<usize>> {
     let previous = [""].into_iter().chain(arguments.iter().map(String::as_str));
@@ -117,8 +124,16 @@ pub(crate) fn secret_starts(arguments: &[String]) -> impl Iterator<Item = Option
         let takes_secret =
             flag.starts_with("--") && split_name(flag).1.is_empty() && is_secret_name(flag);
         let value = argument.strip_prefix(wrapper).filter(|value| !value.starts_with('-'));
-        value.filter(|_| takes_secret).map(|_| wrapper.len()).or_else(|| secret_start(argument))
+        let start = value.filter(|_| takes_secret).map(|_| wrapper.len());
+        start.or_else(|| secret_start(argument)).or_else(|| mistyped_value_start(argument))
     })
+}
+
+/// Where the value begins in `--test_env=NAME:VALUE` or `--test_env=NAME VALUE`.
+fn mistyped_value_start(option: &str) -> Option<usize> {
+    let (name, variable) = option.split_once('=')?;
+    (name.starts_with("--") && name.ends_with("_env") && !variable.contains('=')).then_some(())?;
+    Some(name.len() + variable.find([':', ' '])? + 2)
 }
 
 /// Where the secret begins in `--NAME=VALUE`, `--NAME=KEY=VALUE` or `KEY=VALUE`, if there is one.
@@ -162,7 +177,11 @@ pub(crate) fn redact_text(text: &str, lists_options: bool) -> String {
         let mut rest = content;
         while let Some((option, start)) = first_secret_option(rest, lists_options) {
             let (before, secret) = rest.split_at(start);
-            let has_spaces = lists_options || option.contains("_header") || option.contains("_env");
+            let word_end = start + secret.find(' ').unwrap_or(secret.len());
+            let has_spaces = lists_options
+                || option.contains("_header")
+                || option.contains("_env")
+                || ends_with_scheme(&rest[..word_end]);
             let end = if has_spaces { secret.find(" --") } else { secret.find(' ') };
             push_without_url_secrets(&mut redacted, before);
             redacted.push_str(REDACTED);
@@ -232,6 +251,12 @@ mod tests {
             ("--action_env=KEY=a b", "--action_env=KEY=*"),
             ("--test_env=C++_ID=a|--test_env=Ü=b", "--test_env=C++_ID=*|--test_env=Ü=*"),
             ("--repo_env=PATH", "--repo_env=PATH"),
+            ("--test_env=A:b|--action_env=C d", "--test_env=A:*|--action_env=C *"),
+            ("--workspace_status_command=echo API_TOKEN swordfish", "--workspace_status_command=*"),
+            (
+                "--workspace_status_command=bash status.sh",
+                "--workspace_status_command=bash status.sh",
+            ),
             ("--define=NPM_TOKEN=abc", "--define=NPM_TOKEN=*"),
             ("--define=AWS_ACCESS_KEY=abc", "--define=AWS_ACCESS_KEY=*"),
             (

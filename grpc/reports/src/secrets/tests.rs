@@ -142,3 +142,34 @@ fn the_environments_of_ci_systems_lose_only_their_tokens() {
         assert_eq!(wrong.collect::<Vec<_>>(), [""; 0]);
     }
 }
+
+#[test]
+fn a_token_that_has_lost_its_quotes_is_masked() {
+    for start in ["", "--default_override=1:build="] {
+        let mut secrets = Secrets::default();
+        let words = ["--remote_header=authorization=Bearer", "swordfish", "//app:main"];
+        secrets.learn(&words.map(|word| format!("{start}{word}")));
+        assert_eq!(secrets.mask("swordfish //app:main"), format!("{REDACTED} //app:main"));
+    }
+}
+
+#[test]
+fn a_bystanders_variable_is_masked_only_if_its_name_says_so() {
+    for (name, value, is_masked) in [
+        ("API_TOKEN", "swordfish", true),
+        ("DATABASE", "postgres://ci:swordfish@db", true),
+        ("SORT_KEY", "timestamp", false),
+        ("PASS_NAME", "inliner", false),
+        ("KEY_FILE", "testdata/server.pem", false),
+        ("MAIN", "com.example.Http2ServerV2Test", false),
+    ] {
+        let variable = EnvironmentVariable { name: name.to_owned(), value: value.to_owned() };
+        let mut secrets = Secrets::default();
+        secrets.learn_credentials(&Command {
+            environment_variables: vec![variable],
+            ..Default::default()
+        });
+        secrets.update_searcher(0);
+        assert_eq!(secrets.mask(value) != value, is_masked, "{name}");
+    }
+}
