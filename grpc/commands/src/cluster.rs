@@ -109,6 +109,7 @@ fn view_json(view: &ViewResponse) -> Value {
         "clustered": view.clustered,
         "down": view.down,
         "missing_machines": view.missing_machines,
+        "decommissioned": view.decommissioned,
         "members": members.collect::<Vec<_>>(),
         "queue": view.queue.as_ref().map(queue_json),
         "workers": view.workers.iter().map(worker_json).collect::<Vec<_>>(),
@@ -127,6 +128,9 @@ fn view_table(view: &ViewResponse) -> String {
     for name in view.missing_machines.iter().filter(|name| !view.down.contains(name)) {
         let name = printable(name);
         text += &format!("{name}: down, and a member until `ringforge decommission {name}`\n");
+    }
+    for name in &view.decommissioned {
+        text += &format!("{}: decommissioned; it joins again if it restarts\n", printable(name));
     }
     for member in &view.members {
         let cache = member.state.as_ref().and_then(|state| state.cache.as_ref());
@@ -248,6 +252,7 @@ mod tests {
         };
         ViewResponse {
             missing_machines: Vec::new(),
+            decommissioned: Vec::new(),
             workers: Vec::new(),
             workers_unknown: false,
             down: Vec::new(),

@@ -10,11 +10,14 @@ use crate::{
     upstream,
 };
 use anyhow::{Context, bail};
-use backends::peers::{
-    PeerNetwork, PeerNetworkConfig, forwarding,
-    node_caches::PeerCaches,
-    peer_auth::{self, ClusterSecret},
-    queue_session, succession,
+use backends::{
+    joined::Machines,
+    peers::{
+        PeerNetwork, PeerNetworkConfig, forwarding,
+        node_caches::PeerCaches,
+        peer_auth::{self, ClusterSecret},
+        queue_session, succession,
+    },
 };
 use base::{
     clock::{Clock, unix_millis},
@@ -126,8 +129,12 @@ pub(crate) async fn join_cluster(
     let JoinContext { config, serving_address, store, upstreams, .. } = context;
     let settings = &config.cluster;
     let holds_replicas = settings.listen.is_some() && settings.holds_replicas();
-    let (roster_files, saved) = RosterFiles::open(context.store_context, holds_replicas);
+    let (roster_files, mut saved) = RosterFiles::open(context.store_context, holds_replicas);
     let Some(listen) = settings.listen else { return Ok(None) };
+    if let Some(state) = Machines::of(config).and_then(|machines| machines.file.read().ok()) {
+        let names = state.storage_machines().map(|(_, machine)| machine.name.clone());
+        saved.add_if_restored(names.filter(|name| *name != config.execution.node_id));
+    }
     let ClusterIdentity { endpoint, by_certificate } =
         cluster_identity(config, listen, serving_address, tls)?;
     let secret = ClusterSecret::new(&settings.secret);
@@ -325,8 +332,9 @@ impl JoinedCluster {
         let cache = self.cache.as_ref().map(|shared| shared.cache.clone());
         let (peers, membership) = (self.peers.clone(), self.membership.clone());
         local.spawn_local(introduction::introduce(peers, membership, cache, joined));
-        if self.own_cache.is_some() {
-            local.spawn_local(self.roster_files.clone().keep_saved(self.peers.peers().clone()));
+        if let Some(OwnCacheSource { store, .. }) = &self.own_cache {
+            let (files, peers) = (self.roster_files.clone(), self.peers.peers().clone());
+            local.spawn_local(files.keep_saved(peers, store.clone()));
         }
         let membership = self.membership.clone();
         local.spawn_local(async move {

@@ -7,11 +7,11 @@
 //!   Without it, the node checks its whole store against the owners.
 
 use base::{digest::Digest, random::SeededRandom, state_file::replace_file_synced};
-use cache::{DiskRoot, Disks, StateDisk, StoreContext};
+use cache::{DiskRoot, Disks, StateDisk, StoreContext, cluster::LocalReplica};
 use cluster::ClusterPeers;
 use futures_util::future::join_all;
 use prost::Message;
-use proto::node::Roster;
+use proto::node::{EpochMember, Roster, RosterEntry};
 use std::{
     fs, io,
     io::Write,
@@ -21,6 +21,7 @@ use std::{
 
 /// How long the next save waits for a disk.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(10);
+const CURRENT_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The files of one store.
 #[derive(Clone)]
@@ -30,6 +31,7 @@ pub(crate) struct RosterFiles {
     disks: Disks,
     /// Never 0, which marks older versions.
     pub(crate) store_id: u64,
+    has_old_roster: bool,
 }
 
 /// What the previous process has left.
@@ -37,6 +39,21 @@ pub(crate) struct RosterFiles {
 pub(crate) struct SavedRoster {
     pub(crate) roster: Roster,
     pub(crate) was_handed_off: bool,
+}
+
+impl SavedRoster {
+    /// A backup may be older than some storage nodes, which know of later deletions. This makes
+    /// them count as absent, without a share.
+    pub(crate) fn add_if_restored(&mut self, storage_nodes: impl Iterator<Item = String>) {
+        let Roster { entries, file_id, .. } = &mut self.roster;
+        for node_id in storage_nodes.filter(|_| *file_id != 0) {
+            if entries.iter().flat_map(|entry| &entry.member).all(|it| it.node_id != node_id) {
+                let member = Some(EpochMember { node_id, ..EpochMember::default() });
+                let entry = RosterEntry { member, ..RosterEntry::default() };
+                entries.push(RosterEntry { out: true, may_be_serving: true, ..entry });
+            }
+        }
+    }
 }
 
 impl RosterFiles {
@@ -57,11 +74,19 @@ impl RosterFiles {
         let new_id = || SeededRandom::unseeded().next_u64().max(1);
         let store_id = saved.as_ref().map_or_else(new_id, |saved| saved.roster.store_id);
         let (state_disk, disks) = (store.state_disk.clone(), store.disks.clone());
-        (Self { state_disk, disks, store_id }, saved.unwrap_or_default())
+        (
+            Self { state_disk, disks, store_id, has_old_roster: saved.is_some() },
+            saved.unwrap_or_default(),
+        )
     }
 
     /// Saves the roster whenever the members, the epochs or the disks change.
-    pub(crate) async fn keep_saved(self, peers: ClusterPeers) {
+    pub(crate) async fn keep_saved(self, peers: ClusterPeers, store: LocalReplica) {
+        // The old one names the stores that know what this one has missed. A new one would let a
+        // second start trust peers that were restored or erased too.
+        while self.has_old_roster && !store.deletions().is_current() {
+            tokio::time::sleep(CURRENT_CHECK_INTERVAL).await;
+        }
         let (mut views, mut disks) = (peers.storage(), self.disks.subscribe());
         loop {
             let saved = views.borrow_and_update().clone();
@@ -96,14 +121,15 @@ impl RosterFiles {
     }
 }
 
-/// `None` if the node has not held replicas, or the file is lost.
+/// `None` if the node has not held replicas, or the file is lost. `file_id` is 0 unless it is a copy.
 pub(crate) fn read_roster<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<Roster> {
     let read = |directory: &Path| {
         let path = directory.join("ROSTER");
         let mut roster = Roster::decode(&*fs::read(&path).ok()?).ok()?;
         if roster.file_id != 0 {
             // A copy changes the ID of the store. Its members stay: they know of later deletions.
-            roster.store_id ^= roster.file_id ^ file_id(&fs::metadata(&path).ok()?);
+            roster.file_id ^= file_id(&fs::metadata(&path).ok()?);
+            roster.store_id ^= roster.file_id;
         }
         Some(roster)
     };
@@ -134,4 +160,20 @@ fn save(root: &DiskRoot, roster: Roster) -> io::Result<()> {
         file.set_modified(empty.modified()?)
     };
     root.with_path("ROSTER", |path| replace_file_synced(path, write))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_restored_roster_awaits_the_storage_nodes_that_it_lacks() {
+        for (file_id, expected) in [(0, 0), (7, 2)] {
+            let roster = Roster { file_id, ..Roster::default() };
+            let mut saved = SavedRoster { roster, was_handed_off: false };
+            saved.add_if_restored(["a", "b", "a"].map(str::to_owned).into_iter());
+            let entries = saved.roster.entries.iter();
+            assert_eq!(entries.filter(|it| it.out && it.may_be_serving).count(), expected);
+        }
+    }
 }

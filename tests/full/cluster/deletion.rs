@@ -115,8 +115,17 @@ async fn a_decommissioned_node_does_not_take_an_erased_one_for_its_cluster() {
     (1..=2).for_each(|node| cluster.kill(node));
     cluster.erase(2);
     (2..=3).for_each(|node| cluster.restart(node));
-    let has_decided = async || cluster.node(3).log().contains("those may know of deletions");
-    eventually("n3 has called all that it can", has_decided).await;
+    // The first start must not make the second trust the erased node.
+    for is_first in [true, false] {
+        let has_decided = async || cluster.node(3).log().contains("those may know of deletions");
+        eventually("n3 has called all that it can", has_decided).await;
+        if is_first {
+            let has_met = async || cluster.node(3).metrics().sum("ringforge_cluster_nodes") == 1.0;
+            eventually("n3 knows the erased node", has_met).await;
+            cluster.kill(3);
+            cluster.restart(3);
+        }
+    }
     for node in 2..=3 {
         let client = cluster.client(node);
         for action in &actions {
@@ -127,6 +136,22 @@ async fn a_decommissioned_node_does_not_take_an_erased_one_for_its_cluster() {
         client.update_result("main", &action, ActionResult::default()).await.unwrap();
         assert!(is_stored(&client, "main", &action).await, "n{node}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_decommissioned_node_that_still_runs_is_named() {
+    let cluster = Cluster::start(2, &CACHE_ONLY);
+    wait_until_shared(&cluster).await;
+    let run = |arguments: &[&str]| {
+        let mut command = Command::new(binary());
+        let output = command.args(arguments).args(["--node", &cluster.node(1).address()]).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    };
+    let both = || run(&["cluster"]) + &run(&["doctor"]);
+    assert!(!both().contains("decommissioned"));
+    run(&["decommission", "n2"]);
+    let texts = ["n2: decommissioned", "decommissioned, but running: n2"];
+    ringforge_tests::assert_contains(&both(), &texts);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,30 +194,48 @@ async fn a_restored_backup_serves_no_deleted_result_and_gets_what_it_lacks() {
 async fn the_queued_write_of_an_edge_does_not_undo_a_deletion() {
     let cluster = Cluster::start(2, &CACHE_ONLY);
     wait_until_shared(&cluster).await;
-    let start_edge = |address: String, mode| {
-        let url = format!("grpc://{address}");
-        let settings =
-            [("BACKING__URL", &*url), ("BACKING__WRITE", mode), ("METRICS__LISTEN", "127.0.0.1:0")];
-        Node::temporary(&[&SHORT_PAUSES[..], &settings].concat())
-    };
+    fn edge_settings<'a>(url: &'a str, mode: &'a str) -> Vec<(&'a str, &'a str)> {
+        let own =
+            [("BACKING__URL", url), ("BACKING__WRITE", mode), ("METRICS__LISTEN", "127.0.0.1:0")];
+        // An HTTP cache gets the other instances under hashed keys.
+        let instance = url.starts_with("http").then_some(("BACKING__DEFAULT_INSTANCE", "main"));
+        [&SHORT_PAUSES[..], &own, instance.as_slice()].concat()
+    }
     let single = [(); 3].map(|()| Node::temporary(&[]));
-    for (upstream, middle_mode) in [
-        (cluster.node(1), None),
-        (&single[0], None),
-        (&single[1], Some("sync")),
-        (&single[2], Some("async")),
+    let http = ringforge_tests::free_address();
+    let with_http = Node::temporary(&[("HTTP__LISTEN", &http)]);
+    // Each with the scheme and the rest of the edge's URL.
+    for (upstream, middle_mode, scheme, path) in [
+        (cluster.node(1), None, "grpc", ""),
+        (&single[0], None, "grpc", ""),
+        (&single[1], Some("sync"), "grpc", ""),
+        (&single[2], Some("async"), "grpc", ""),
+        (&with_http, None, "http", "/main"),
     ] {
-        let middle = middle_mode.map(|mode| start_edge(upstream.address().to_string(), mode));
+        let url = format!("grpc://{}", upstream.address());
+        let middle = middle_mode.map(|mode| Node::temporary(&edge_settings(&url, mode)));
+        let next = middle.as_ref().unwrap_or(upstream).address();
         let proxy =
-            FaultProxy::start(middle.as_ref().unwrap_or(upstream).address().parse().unwrap());
+            FaultProxy::start(if scheme == "http" { &http } else { &next }.parse().unwrap());
         proxy.set(Fault::Refuse);
-        let edge = start_edge(proxy.address().to_string(), "async");
+        let url = format!("{scheme}://{}{path}", proxy.address());
+        let edge = Node::temporary(&edge_settings(&url, "async"));
+        let all = [&b"deleted"[..], b"rebuilt", b"only queued"].map(digest);
+        let [deleted, rebuilt, only_queued] = all.clone();
+        for action in &all {
+            edge.client()
+                .await
+                .update_result("main", action, ActionResult::default())
+                .await
+                .unwrap();
+        }
+        // An age leaves out the time in transit, which is much shorter than a restart.
+        let edge = edge.restart(&edge_settings(&url, "async"));
         let (at_edge, at_upstream) = (edge.client().await, upstream.client().await);
-        let [deleted, rebuilt] = [digest(b"deleted"), digest(b"rebuilt")];
         for action in [&deleted, &rebuilt] {
-            for client in [&at_edge, &at_upstream] {
-                client.update_result("main", action, ActionResult::default()).await.unwrap();
-            }
+            at_upstream.update_result("main", action, ActionResult::default()).await.unwrap();
+        }
+        for action in &all {
             assert_eq!(delete_action(&at_upstream, "main", action).await.failures, [""; 0]);
         }
         at_edge.update_result("main", &rebuilt, ActionResult::default()).await.unwrap();
@@ -201,8 +244,10 @@ async fn the_queued_write_of_an_edge_does_not_undo_a_deletion() {
             let is_sent = async || edge.metrics().sum("ringforge_backlog_results") == 0.0;
             eventually("the edge has sent its writes", is_sent).await;
         }
-        assert!(!is_stored(&at_upstream, "main", &deleted).await, "{middle_mode:?}");
-        assert!(is_stored(&at_upstream, "main", &rebuilt).await);
+        for action in [&deleted, &only_queued] {
+            assert!(!is_stored(&at_upstream, "main", action).await, "{middle_mode:?} {scheme}");
+        }
+        assert!(is_stored(&at_upstream, "main", &rebuilt).await, "{middle_mode:?} {scheme}");
     }
 }
 

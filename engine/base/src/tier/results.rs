@@ -19,6 +19,12 @@ pub const EDGE_HEADER: &str = "ringforge-check-outputs";
 /// not depend on the two clocks agreeing.
 pub const RESULT_AGE_HEADER: &str = "ringforge-result-age";
 
+/// The value of [`RESULT_AGE_HEADER`] for a result that is sent now.
+#[must_use]
+pub fn result_age_micros(written_at: std::time::SystemTime) -> u64 {
+    written_at.elapsed().unwrap_or_default().as_micros().try_into().unwrap_or(u64::MAX)
+}
+
 /// The key of a result in the store. Instances do not share results. The size of the action is not
 /// part of the key: some clients name an action by its hash alone.
 #[must_use]

@@ -116,12 +116,21 @@ impl ActionCache<'_> {
         Ok(self.save(deletion).await)
     }
 
-    /// Whether the result of an action was deleted in the last `micros`.
+    /// Whether the result of an action was deleted while an edge delayed this handle's write.
     #[must_use]
-    pub fn was_deleted_within(self, action: Digest, micros: u64) -> bool {
-        let deleted_at =
-            self.cas.tiers.deletions.last_time(&result_key(&self.cas.instance, action));
-        deleted_at > self.now().saturating_sub(micros)
+    pub fn was_deleted_since_write(self, action: Digest) -> bool {
+        let delay = self.cas.writer.as_ref().map(|writer| writer.delay_micros);
+        delay.filter(|micros| *micros > 0).is_some_and(|micros| {
+            let key = result_key(&self.cas.instance, action);
+            self.cas.tiers.deletions.last_time(&key) > self.now().saturating_sub(micros)
+        })
+    }
+
+    /// Adds results to this node's deletion set, after [`Self::delete`]. The node may have had none
+    /// of them, while an edge has one queued.
+    pub async fn note_deleted(self, results: &[(String, Digest)]) {
+        let keys: Vec<_> = results.iter().map(|(name, action)| result_key(name, *action)).collect();
+        self.cas.tiers.deletions.add(&self.cas.store, &keys, self.now(), true).await;
     }
 
     async fn save(self, mut deletion: ResultDeletion) -> ResultDeletion {

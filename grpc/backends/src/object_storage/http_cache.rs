@@ -28,7 +28,7 @@ use base::{
     tier::{
         BlobStream, Tier, TierError, TierProperties, TierResult, UnverifiedBlobStream,
         completion_time,
-        results::{InlineOutputs, result_key},
+        results::{InlineOutputs, RESULT_AGE_HEADER, result_age_micros, result_key},
         transfer_time,
     },
 };
@@ -47,7 +47,7 @@ use prost::Message;
 use proto::reapi::ActionResult;
 use std::{
     sync::atomic::{AtomicU32, Ordering},
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 use tokio::{
     sync::{OnceCell, Semaphore},
@@ -167,9 +167,19 @@ impl HttpCacheClient {
         check_status(self.request(Method::GET, self.url(path), headers, body).await?)
     }
 
-    async fn put(&self, path: &str, bytes: PutPayload) -> TierResult<()> {
+    /// `written_at`: when a client wrote a result that was delayed.
+    async fn put(
+        &self,
+        path: &str,
+        bytes: PutPayload,
+        written_at: Option<SystemTime>,
+    ) -> TierResult<()> {
         let put = || {
-            let headers = HeaderMap::from_iter([(CONTENT_LENGTH, bytes.content_length().into())]);
+            let mut headers =
+                HeaderMap::from_iter([(CONTENT_LENGTH, bytes.content_length().into())]);
+            if let Some(written_at) = written_at {
+                headers.insert(RESULT_AGE_HEADER, result_age_micros(written_at).into());
+            }
             self.request(Method::PUT, self.url(path), headers, bytes.clone().into())
         };
         let mut response = put().await?;
@@ -230,7 +240,7 @@ impl HttpCacheClient {
     async fn write_stream(&self, digest: Digest, bytes: BlobStream) -> TierResult<()> {
         let first = || async {
             // The empty blob makes the directory. Some servers refuse it, which does not matter.
-            let _ = self.put(&blob_path(Digest::of(b"")), PutPayload::new()).await;
+            let _ = self.put(&blob_path(Digest::of(b"")), PutPayload::new(), None).await;
         };
         self.has_directories.get_or_init(first).await;
         let url = self.url(&blob_path(digest));
@@ -347,13 +357,13 @@ impl Tier for HttpCacheClient {
         }
         let mut splitter = PartSplitter::new(digest, bytes, u64::MAX);
         let whole = splitter.next_part().await?.unwrap_or_default();
-        self.put(&blob_path(digest), whole).await
+        self.put(&blob_path(digest), whole, None).await
     }
 
     async fn write_many(&self, blobs: Vec<(Digest, Bytes)>) -> TierResult<Vec<TierResult<()>>> {
         let writes = blobs.into_iter().map(move |(digest, bytes)| async move {
             check_function(digest)?;
-            self.put(&blob_path(digest), bytes.into()).await
+            self.put(&blob_path(digest), bytes.into(), None).await
         });
         let writes = stream::iter(writes).buffered(self.concurrency);
         Ok(writes.collect().await)
@@ -383,8 +393,19 @@ impl Tier for HttpCacheClient {
         result: ActionResult,
     ) -> TierResult<()> {
         check_function(action)?;
-        let bytes = result.encode_to_vec();
-        self.put(&self.result_path(instance, action), bytes.into()).await
+        self.put(&self.result_path(instance, action), result.encode_to_vec().into(), None).await
+    }
+
+    async fn put_delayed_result(
+        &self,
+        instance: &str,
+        action: Digest,
+        result: ActionResult,
+        written_at: SystemTime,
+    ) -> TierResult<()> {
+        check_function(action)?;
+        let path = self.result_path(instance, action);
+        self.put(&path, result.encode_to_vec().into(), Some(written_at)).await
     }
 }
 

@@ -123,6 +123,7 @@ pub(super) async fn delete_actions(
             let deleted = if is_batch { 1 } else { response.deleted };
             add_response(&mut total, DeleteResultsResponse { deleted, ..response });
         }
+        cas.action_cache().note_deleted(&actions).await;
     }
     // A node may have failed meanwhile.
     add_response(&mut total, absent_nodes(context));

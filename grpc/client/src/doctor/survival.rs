@@ -20,7 +20,10 @@ pub(super) fn report(findings: &mut Findings, view: &ViewResponse, check: &Check
     report_settings(findings, &nodes);
     report_zones(findings, view);
     report_certificates(findings, &nodes);
-    if own.is_joined {
+    if !view.decommissioned.is_empty() {
+        let text = format!("decommissioned, but running: {}", view.decommissioned.join(", "));
+        findings.warning("survival", text, "stop each, or restart it so that it holds replicas");
+    } else if own.is_joined {
         report_machines(findings, view, &nodes);
     }
 }

@@ -19,7 +19,7 @@ use base::{
     digest::Digest,
     tier::{
         TierError, TierResult,
-        results::{EDGE_HEADER, InlineOutputs, RESULT_AGE_HEADER, result_key},
+        results::{EDGE_HEADER, InlineOutputs, RESULT_AGE_HEADER, result_age_micros, result_key},
     },
 };
 use prost::Message;
@@ -233,9 +233,7 @@ impl ReapiClient {
         let mut client = self.action_cache_client();
         let mut request = self.with_deadline(request);
         if let Some(written_at) = written_at {
-            let micros = written_at.elapsed().unwrap_or_default().as_micros();
-            let micros = u64::try_from(micros).unwrap_or(u64::MAX);
-            request.metadata_mut().insert(RESULT_AGE_HEADER, micros.into());
+            request.metadata_mut().insert(RESULT_AGE_HEADER, result_age_micros(written_at).into());
         }
         let call = client.update_action_result(request);
         self.await_response(call).await.map(drop)

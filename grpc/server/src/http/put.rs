@@ -11,7 +11,7 @@ use crate::{
         path::{CachePath, HttpCacheEntry},
         turborepo,
     },
-    services::action_cache::accept_uploaded_result,
+    services::action_cache::store_uploaded_result,
 };
 use base::{
     blob_error::BlobError,
@@ -43,8 +43,7 @@ impl HttpCacheService {
             HttpCacheEntry::ActionResult(named) => {
                 let action = action_digest(blobs, *named).await?;
                 let result = self.read_result(headers, body).await?;
-                accept_uploaded_result(&self.context, blobs, action, &result).await?;
-                Ok(blobs.action_cache().put(action, &result).await?)
+                Ok(store_uploaded_result(&self.context, blobs, action, &result).await?)
             }
             HttpCacheEntry::Raw(key) => {
                 let content = self.store_undeclared_blob(access, body, None).await?;

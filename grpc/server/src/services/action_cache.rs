@@ -125,29 +125,8 @@ impl ActionCacheService {
             .ok_or_else(|| Status::invalid_argument("action_result is missing"))?;
         let action = request.action_digest.as_ref().map(SentDigest::from);
         let action = Self::action_to_update(&blobs, action, &result, function).await?;
-        if result.output_files.len() == 1 && result == deletion_request() {
-            return Box::pin(self.delete(request.instance_name, action)).await.map(|()| result);
-        }
-        // An edge's queued write must not undo a deletion that came after it.
-        if result_age(head)
-            .is_some_and(|micros| blobs.action_cache().was_deleted_within(action, micros))
-        {
-            return Ok(result);
-        }
-        accept_uploaded_result(&self.context, &blobs, action, &result).await?;
-        blobs.action_cache().put(action, &result).await.map_err(blob_status)?;
+        store_uploaded_result(&self.context, &blobs, action, &result).await?;
         Ok(result)
-    }
-
-    /// Deletes a result for an edge node, which may overwrite it anyway.
-    async fn delete(&self, instance: String, action: Digest) -> Result<(), Status> {
-        let builds = self.context.builds.clone();
-        let delete = async move { delete_action(&builds, &instance, action).await };
-        let deletion = self.context.control_runtime.spawn(delete).await;
-        match deletion.map_err(|_| stopping_status())??.failures.join("; ") {
-            failures if failures.is_empty() => Ok(()),
-            failures => Err(Status::failed_precondition(shorten_message(failures))),
-        }
     }
 }
 
@@ -228,18 +207,40 @@ pub(crate) async fn find_complete_result(
     Ok(found)
 }
 
-/// Takes the steps that precede storing a client's result.
-pub(crate) async fn accept_uploaded_result(
+/// Stores a client's result, whether it came by gRPC or HTTP.
+pub(crate) async fn store_uploaded_result(
     context: &ServiceContext,
     blobs: &Cas,
     action: Digest,
     result: &ActionResult,
 ) -> Result<(), Status> {
+    if result.output_files.len() == 1 && *result == deletion_request() {
+        return Box::pin(delete_for_edge(context, blobs.instance().to_owned(), action)).await;
+    }
+    // An edge's queued write must not undo a deletion that came after it.
+    if blobs.action_cache().was_deleted_since_write(action) {
+        return Ok(());
+    }
     check_uploaded_result(context, blobs, action, result).await?;
     if context.executions.iter().any(|all| all.limits().reuses_results) {
         action::uploaded_result::supersede_by_upload(blobs, action).await.map_err(blob_status)?;
     }
-    Ok(())
+    blobs.action_cache().put(action, result).await.map_err(blob_status)
+}
+
+/// Deletes a result for an edge node, which may overwrite it anyway.
+async fn delete_for_edge(
+    context: &ServiceContext,
+    instance: String,
+    action: Digest,
+) -> Result<(), Status> {
+    let builds = context.builds.clone();
+    let delete = async move { delete_action(&builds, &instance, action).await };
+    let deletion = context.control_runtime.spawn(delete).await;
+    match deletion.map_err(|_| stopping_status())??.failures.join("; ") {
+        failures if failures.is_empty() => Ok(()),
+        failures => Err(Status::failed_precondition(shorten_message(failures))),
+    }
 }
 
 /// Refuses results that could never be returned, and results that would harm the client that reads

@@ -81,7 +81,10 @@ impl Cluster for ClusterService {
             self.context.peering.as_ref().map(|all| all.peers().storage().borrow().clone());
         let joined = self.context.joined.as_ref().zip(self.context.peering.as_ref());
         let missing = joined.map(|(node, network)| node.missing_machines(network.peers()));
+        let stores = storage.iter().flat_map(|view| view.members.iter());
+        let decommissioned = stores.filter(|member| member.is_out && member.is_readable());
         Ok(Response::new(ViewResponse {
+            decommissioned: decommissioned.map(|it| it.weight.node_id.to_string()).collect(),
             missing_machines: missing.unwrap_or_default(),
             down: storage.iter().flat_map(|view| view.down()).map(ToString::to_string).collect(),
             queue,
