@@ -137,8 +137,8 @@ pub(crate) fn engine_limits(config: &NodeSettings, memory: &MemoryBudget) -> Lim
 }
 
 fn sandbox_config(settings: &SandboxSettings, output_bytes_max: u64) -> SandboxConfig {
-    // A script can hide a write that this limit refuses, and its result would be cached. So it stops
-    // only absurd sparse files: the node itself checks outputs and the use of the disk.
+    // A script can hide a write that this limit refuses, and its result would be cached. So it
+    // stops only absurd sparse files: the node itself checks outputs and the use of the disk.
     let file_bytes_max = output_bytes_max.saturating_add(1).max(8 << 40);
     SandboxConfig {
         mounts: ToolchainMounts::new(settings.toolchain.clone(), settings.toolchain_links),

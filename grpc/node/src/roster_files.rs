@@ -121,7 +121,8 @@ impl RosterFiles {
     }
 }
 
-/// `None` if the node has not held replicas, or the file is lost. `file_id` is 0 unless it is a copy.
+/// `None` if the node has not held replicas, or the file is lost. Its `file_id` is 0 unless the
+/// file is a copy.
 pub(crate) fn read_roster<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<Roster> {
     let read = |directory: &Path| {
         let path = directory.join("ROSTER");

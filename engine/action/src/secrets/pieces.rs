@@ -56,8 +56,8 @@ pub(super) fn parts_of(value: &str) -> Vec<String> {
     parts
 }
 
-/// Parts of a random token, by which a copy is masked that a tool has wrapped or shortened. They are
-/// too short to count as evidence.
+/// Parts of a random token, by which a copy is masked that a tool has wrapped or shortened. They
+/// are too short to count as evidence.
 pub(super) fn fragments_of(piece: &str) -> Vec<String> {
     let token = piece.trim_end_matches('=');
     if token.len() < 2 * FRAGMENT_BYTES || !token.chars().all(is_in_token) || !looks_random(token) {

@@ -311,7 +311,8 @@ impl Facts {
                 format_count(grown)
             ),
             slots => format!(
-                ". The farm now has {}, so it has grown since, or other work, CPUs or memory limited it",
+                ". The farm now has {}, so it has grown since, or other work, CPUs or memory \
+                 limited it",
                 format_count(slots)
             ),
         };

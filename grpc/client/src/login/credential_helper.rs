@@ -46,7 +46,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
 }
 
-/// Bazel makes no call without this helper, so a refusal keeps the headers that no login has removed.
+/// Fails if Bazel would send another service's headers. It makes no call without this helper.
 fn check_project(uri: &str) -> anyhow::Result<()> {
     let login = SavedLogin::current().ok().flatten().filter(|it| is_request_to(&it.node, uri));
     let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };

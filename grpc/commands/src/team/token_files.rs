@@ -104,8 +104,8 @@ impl Unreached {
             let time = LEASE + LEASE / 10;
             let count = self.others.len();
             output::print_message(&format!(
-                "waiting {time:?} until unreached executors and frontends ({count}) accept no token; \
-                 {why}"
+                "waiting {time:?} until unreached executors and frontends ({count}) accept no \
+                 token; {why}"
             ));
             std::thread::sleep(time);
         }
