@@ -9,14 +9,21 @@ use base::digest::{Digest, digest_from_proto};
 use cache::Access;
 use proto::{
     bounded::decode,
-    node::CallFilter,
+    node::{BuildAction, CallFilter},
     reapi::{Action, Command},
 };
 use reports::{label::is_target, secrets::Secrets, summaries::action_digest};
+use std::{
+    collections::HashSet,
+    time::{Duration, Instant},
+};
 use tokio::sync::Semaphore;
 
 const ACTIONS_MAX: usize = 20_000;
 const TEST_MNEMONIC: &str = "TestRunner";
+/// Limits of the search for tests that Bazel has cached itself.
+const EARLIER_BUILDS_MAX: u32 = 50;
+const EARLIER_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Each search has the records of a build in memory.
 static SEARCHES: Semaphore = Semaphore::const_new(2);
@@ -26,7 +33,20 @@ pub(crate) struct ShownActions {
     /// All actions of this target; may be empty.
     pub target: String,
     pub has_failures: bool,
-    pub has_passed_tests: bool,
+    /// The number of passed tests, if the console has their logs.
+    pub passed_tests: Option<u64>,
+    /// The builds in which a test may have run that Bazel has cached since. `search` is the caller.
+    pub earlier: CallFilter,
+}
+
+/// A search for the commands of [`ShownActions`].
+struct Search {
+    reader: Reader,
+    shown: ShownActions,
+    secrets: Secrets,
+    has_target: bool,
+    /// The labels of the tests that were found.
+    tests: HashSet<String>,
 }
 
 impl BuildContext {
@@ -40,7 +60,7 @@ impl BuildContext {
         shown: ShownActions,
     ) -> Secrets {
         // Without the build's allow list, more values are masked.
-        let mut secrets = self.secrets(instance, id).await.unwrap_or_default().only_allow_list();
+        let secrets = self.secrets(instance, id).await.unwrap_or_default().only_allow_list();
         let permit = SEARCHES.acquire().await;
         let (reader, _caller) = Reader::new(Builds::of_node(self));
         let filter = CallFilter { ids: vec![id.to_owned()], ..CallFilter::default() };
@@ -50,11 +70,14 @@ impl BuildContext {
             let builds = reader.builds(filter, 1);
             // A node may have failed before it replicated its record of the build.
             let mut is_complete = builds.is_ok() && reader.gaps().is_empty();
+            let has_target = shown.target.is_empty();
+            let mut search = Search { reader, shown, secrets, has_target, tests: HashSet::new() };
             for build in builds.iter().flatten() {
-                is_complete &= learn_commands(&reader, build, &shown, &mut secrets);
+                is_complete &= search.learn_commands(build, false);
             }
-            secrets.update_searcher(0);
-            (is_complete || !needs_all).then_some(secrets)
+            search.learn_cached_tests();
+            search.secrets.update_searcher(0);
+            (is_complete || !needs_all).then_some(search.secrets)
         };
         let found = run_blocking(&self.node.control_runtime, search).await.flatten();
         found.unwrap_or_else(|| Secrets { is_incomplete: true, ..Secrets::default() })
@@ -74,48 +97,78 @@ impl BuildContext {
     }
 }
 
-/// False after a failed read, at the limit, and if a command with secrets has been evicted.
-fn learn_commands(
-    reader: &Reader,
-    build: &RecordedBuild,
-    shown: &ShownActions,
-    secrets: &mut Secrets,
-) -> bool {
-    let records = reader.records(build);
-    let (mut needed, mut others) = (Vec::new(), Vec::new());
-    for stored in records.iter().flat_map(|record| &record.targets) {
-        let is_selected = !shown.target.is_empty() && is_target(&stored.target, &shown.target);
-        let is_quoted = shown.has_passed_tests || stored.mnemonic != TEST_MNEMONIC;
-        for action in &stored.actions {
-            if is_selected || has_failed(action) {
-                needed.push(action);
-            } else if is_quoted && action.has_printed {
-                others.push(action);
+impl Search {
+    fn lacks_tests(&self) -> bool {
+        !self.has_target || Some(self.tests.len() as u64) < self.shown.passed_tests
+    }
+
+    /// Bazel makes no call for a test that it has cached, but reports its log again.
+    fn learn_cached_tests(&mut self) {
+        let started = Instant::now();
+        let find = || self.reader.builds(self.shown.earlier.clone(), EARLIER_BUILDS_MAX).ok();
+        for build in self.lacks_tests().then(find).flatten().unwrap_or_default() {
+            let is_own = build.summary.caller == self.shown.earlier.search;
+            if is_own && self.lacks_tests() && started.elapsed() < EARLIER_TIME_MAX {
+                self.learn_commands(&build, true);
             }
         }
     }
-    let has_all = records.len() >= build.records.len() && needed.len() <= ACTIONS_MAX;
-    needed.retain(|action| action_digest(action).is_some());
-    let needed_count = needed.len();
-    let actions = needed.into_iter().chain(others).take(ACTIONS_MAX);
-    let (actions, mut has_unknown_secrets): (Vec<[Digest; 1]>, Vec<bool>) =
-        actions.filter_map(|it| Some(([action_digest(it)?], it.has_secret_variables))).unzip();
-    let instance = &build.summary.instance_name;
-    let mut found = Vec::new();
-    reader.read(instance, &actions, |at, [action]: [Option<&Action>; 1]| {
-        let command = action.and_then(|action| action.command_digest.as_ref());
-        found.extend(digest_from_proto(actions[at][0].function(), command).map(|it| ([it], at)));
-    });
-    let (commands, places): (Vec<_>, Vec<usize>) = found.into_iter().unzip();
-    reader.read(instance, &commands, |at, [command]: [Option<&Command>; 1]| {
-        if let Some(command) = command {
-            match places[at] < needed_count {
-                true => secrets.learn_variables(command),
-                false => secrets.learn_credentials(command),
+
+    /// False after a failed read, at the limit, and if a command with secrets has been evicted.
+    fn learn_commands(&mut self, build: &RecordedBuild, only_tests: bool) -> bool {
+        let records = self.reader.records(build);
+        let (mut needed, mut others) = (Vec::new(), Vec::new());
+        for stored in records.iter().flat_map(|record| &record.targets) {
+            let ShownActions { target, passed_tests, .. } = &self.shown;
+            let is_test = stored.mnemonic == TEST_MNEMONIC;
+            if stored.actions.is_empty() || only_tests && !is_test {
+                continue;
             }
-            has_unknown_secrets[places[at]] = false;
+            let is_selected = !target.is_empty() && is_target(&stored.target, target);
+            let is_quoted = passed_tests.is_some() || !is_test;
+            self.has_target |= is_selected;
+            self.tests.extend((is_test && is_quoted).then(|| stored.target.clone()));
+            for action in &stored.actions {
+                if is_selected || has_failed(action) && !only_tests {
+                    needed.push(action);
+                } else if is_quoted && action.has_printed {
+                    others.push(action);
+                }
+            }
         }
-    });
-    let has_read_all = !reader.is_stopped() && !reader.has_failed_read();
-    has_all && has_read_all && !has_unknown_secrets.contains(&true)
+        let has_all = records.len() >= build.records.len() && needed.len() <= ACTIONS_MAX;
+        self.read_commands(&build.summary.instance_name, &needed, &others) && has_all
+    }
+
+    /// False after a failed read, and if a command with secrets has been evicted.
+    fn read_commands(
+        &mut self,
+        instance: &str,
+        needed: &[&BuildAction],
+        others: &[&BuildAction],
+    ) -> bool {
+        let Self { reader, secrets, .. } = self;
+        let all = needed.iter().map(|it| (*it, true)).chain(others.iter().map(|it| (*it, false)));
+        let all = all.take(ACTIONS_MAX).filter_map(|(action, is_needed)| {
+            Some(([action_digest(action)?], is_needed, action.has_secret_variables))
+        });
+        let (actions, is_needed, mut has_unknown_secrets): (Vec<_>, Vec<_>, Vec<_>) = all.collect();
+        let mut found = Vec::new();
+        reader.read(instance, &actions, |at, [action]: [Option<&Action>; 1]| {
+            let command = action.and_then(|action| action.command_digest.as_ref());
+            let command = digest_from_proto(actions[at][0].function(), command);
+            found.extend(command.map(|it| ([it], at)));
+        });
+        let (commands, places): (Vec<_>, Vec<usize>) = found.into_iter().unzip();
+        reader.read(instance, &commands, |at, [command]: [Option<&Command>; 1]| {
+            if let Some(command) = command {
+                match is_needed[places[at]] {
+                    true => secrets.learn_variables(command),
+                    false => secrets.learn_credentials(command),
+                }
+                has_unknown_secrets[places[at]] = false;
+            }
+        });
+        !reader.is_stopped() && !reader.has_failed_read() && !has_unknown_secrets.contains(&true)
+    }
 }

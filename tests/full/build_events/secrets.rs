@@ -404,6 +404,32 @@ async fn the_console_of_a_successful_build_loses_the_values_of_the_actions_that_
 }
 
 #[tokio::test]
+async fn the_log_of_a_test_that_bazel_has_cached_loses_the_values_of_its_earlier_run() {
+    let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
+    let (node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
+    let (client, log) = (node.client().await, "got hunter2\n");
+    let job = Job::new(&["test"]).variable("DB_PASSWORD", "hunter2");
+    client.put(job.blobs()).await;
+    let stdout_digest = client.put([log.into()]).await.pop();
+    let result = ActionResult { stdout_digest, ..Default::default() };
+    client.put_result(&job.digest(), result, &build_metadata("ran", "//:test", "TestRunner")).await;
+    builds.send(build("between").requests()).await.unwrap();
+    let id = ids::Id::TestSummary(ids::TestSummaryId { label: "//:test".to_owned() });
+    let overall_status = bep::TestStatus::Passed.into();
+    let payload = Payload::TestSummary(bep::TestSummary { overall_status, ..Default::default() });
+    let id = Some(bep::BuildEventId { id: Some(id) });
+    let summary = Event::BazelEvent(any(&bep::BuildEvent { id, payload: Some(payload) }));
+    let (stream, mut events) = (build("cached"), events(0, &["--test_output=all".to_owned()], log));
+    let end = events.len() - 1;
+    events.splice(end..end, [passed_test(log), summary]);
+    builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+    for path in ["/console.log", "/target?label=//:test"] {
+        let (_, body) = page(&pages, &format!("/build/cached{path}")).await;
+        assert!(body.contains("redacted") && !body.contains("hunter2"), "{path}: {body}");
+    }
+}
+
+#[tokio::test]
 async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
     ringforge_tests::require_root!();
     let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());

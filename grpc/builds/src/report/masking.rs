@@ -7,7 +7,7 @@ use bytes::Bytes;
 use cache::Access;
 use net::auth::Permission;
 use proto::node::{
-    ConsoleChunk, GetInvocationRequest, Invocation, InvocationFile, InvocationName,
+    CallFilter, ConsoleChunk, GetInvocationRequest, Invocation, InvocationFile, InvocationName,
     ReadConsoleRequest, ReadKeptFileRequest, invocation_summary::Status as BuildStatus,
 };
 use protocol::{error_status::stopping_status, reapi::file_digest};
@@ -67,21 +67,25 @@ impl MaskedBuild {
 
     pub async fn secrets_of_actions(&self) -> &Secrets {
         let read = async || {
-            let Invocation { summary, options, are_options_cut, .. } = &self.invocation;
-            let has_no_failure = summary.as_ref().is_some_and(|summary| {
-                summary.status() == BuildStatus::Succeeded && summary.flaky_tests == 0
-            });
-            let test_output = options.iter().rev().find_map(|it| it.strip_prefix("--test_output="));
-            let shown = ShownActions {
-                target: self.target.clone(),
-                has_failures: !has_no_failure,
-                has_passed_tests: *are_options_cut
-                    || matches!(test_output, Some("all" | "streamed")),
-            };
+            let shown = self.shown_actions();
             let (instance, id) = (self.name.instance_name(), &self.name.id);
             self.builds.context.secrets_of_actions(instance, id, shown).await
         };
         self.secrets_of_actions.get_or_init(read).await
+    }
+
+    fn shown_actions(&self) -> ShownActions {
+        let Invocation { summary, options, are_options_cut, .. } = &self.invocation;
+        let summary = summary.clone().unwrap_or_default();
+        let test_output = options.iter().rev().find_map(|it| it.strip_prefix("--test_output="));
+        let has_all_logs = *are_options_cut || matches!(test_output, Some("all" | "streamed"));
+        let (search, before_ms) = (source(&summary).caller.clone(), summary.arrived_ms);
+        ShownActions {
+            target: self.target.clone(),
+            has_failures: summary.status() != BuildStatus::Succeeded || summary.flaky_tests > 0,
+            passed_tests: has_all_logs.then_some(summary.passed_tests),
+            earlier: CallFilter { search, before_ms, ..CallFilter::default() },
+        }
     }
 
     /// Those that the events declare.
