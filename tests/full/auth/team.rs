@@ -443,7 +443,7 @@ fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
     for (before, flags, after, is_refused) in [
         (header, "", header, false),
         ("build --remote_cache=old", "", header, false),
-        ("", "--all-projects", "build --remote_header=x-trace=team", false),
+        ("", "--all-projects", "build --remote_header=x-session=a", true),
         ("", "", header, true),
         (&policy, "", &policy, true),
         (header, "--all-projects", header, true),

@@ -62,7 +62,12 @@ fn check_project(uri: &str) -> anyhow::Result<()> {
         ),
     };
     let lines = flags.list(&headers);
-    ensure!(headers.is_empty(), "Bazel would send {lines} to {}: {remedy}", login.node);
+    // A running server would go on trying to send the refused build's events, with its headers.
+    ensure!(
+        headers.is_empty(),
+        "Bazel would send {lines} to {}: first run `bazel shutdown`, then {remedy}",
+        login.node
+    );
     Ok(())
 }
 

@@ -12,7 +12,6 @@ use crate::{
     node_client::saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
 };
 use base::text::printable;
-use reports::secrets::patterns::is_secret_name;
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
@@ -176,8 +175,8 @@ impl<'a> ProjectFlags<'a> {
         let mut text: String = sentences.filter_map(sentence).collect();
         let policy = self.policy().filter(|policy| self.is_own(policy));
         if policy.is_some_and(|policy| header_flags().all(|name| policy.value.contains(name))) {
-            text +=
-                "Bazel sends no --remote_header or other extra header here, until you log out.\n";
+            text += "Until you log out, Bazel ignores --remote_header and its like here, and \
+                accepts no --invocation_policy.\n";
         }
         text
     }
@@ -229,7 +228,8 @@ impl<'a> ProjectFlags<'a> {
         let left: Vec<_> = self.leftovers().filter(|option| !self.is_removed(option)).collect();
         if !left.is_empty() {
             let text = format!("{} would also apply to this node", self.list(&left));
-            conflicts.push((text, REMEDY));
+            let beside_policy = "remove those lines; no login can, beside an --invocation_policy";
+            conflicts.push((text, self.foreign_policy().map_or(REMEDY, |_| beside_policy)));
         }
         conflicts
     }
@@ -244,14 +244,9 @@ impl<'a> ProjectFlags<'a> {
         }
         let used = commands.into_iter().flat_map(|command| self.files.in_effect(command, ""));
         let used = BTreeSet::from_iter(used.map(std::ptr::from_ref));
-        // Without another service in sight, a harmless header may be meant for a proxy.
-        let names_other = self.has_endpoint(false);
-        let is_foreign = |it: &RcOption| {
-            names_other || is_secret_name(it.value.split('=').next().unwrap_or_default())
-        };
         let headers = self.leftovers().filter(|it| kind_of(it.name) == Some(Kind::Header));
         let headers = headers.filter(|it| used.contains(&std::ptr::from_ref(*it)));
-        headers.filter(|it| is_foreign(it) && !self.is_removed(it)).collect()
+        headers.filter(|it| !self.is_removed(it)).collect()
     }
 
     /// Without the values, which may be secrets.

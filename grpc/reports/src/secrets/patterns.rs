@@ -33,7 +33,7 @@ const NAME_BYTES_MAX: usize = 200;
 const WORD_BYTES_MAX: usize = 15;
 const RANDOM_WORD_BYTES_MIN: usize = 12;
 
-pub fn is_secret_name(name: &str) -> bool {
+pub(crate) fn is_secret_name(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     // `PWD` alone is a directory.
     name.contains("_pwd")
