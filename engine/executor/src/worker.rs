@@ -216,12 +216,9 @@ impl Worker {
             ..ExecuteOutcome::default()
         };
         let observed = run.reuse.and_then(|it| it.observed_run(run.used_inputs, &outcome));
-        let tree = run.reuse.map(|candidate| candidate.tree.clone());
+        let (candidate, attempt) = (run.reuse, &job.attempt);
         let (reuse, inputs) = (context.reuse.as_ref(), context.input_reader());
-        let mark = run.reuse.and_then(|candidate| candidate.mark.clone());
-        let is_forced = !job.attempt.accepts_reuse;
-        EndedRun { reuse, inputs, action, outcome: &outcome, tree, is_forced, observed, mark }
-            .record();
+        EndedRun { reuse, inputs, attempt, outcome: &outcome, candidate, observed }.record();
         outcome
     }
 

@@ -6,8 +6,8 @@
 
 use super::{RUNS_BYTES_MAX, RUNS_MAX, has_equal_inputs, hash_result};
 use crate::{
-    inputs::{tree::Tree, tree_reader::InputReader},
-    reuse::Reuse,
+    inputs::tree_reader::InputReader,
+    reuse::{Candidate, Reuse},
 };
 use action::{ExecError, ExecuteOutcome, PreparedAction};
 use base::digest::parse_digest_text;
@@ -15,36 +15,33 @@ use bytes::Bytes;
 use futures_lite::future::block_on;
 use prost::Message;
 use proto::{node::ObservedRun, reapi::ActionResult};
-use std::sync::Arc;
+use scheduler::Attempt;
 
 /// A run that has ended on this node.
 pub(crate) struct EndedRun<'a> {
     /// `None` on a node that reuses nothing.
     pub(crate) reuse: Option<&'a Reuse>,
     pub(crate) inputs: InputReader<'a>,
-    pub(crate) action: &'a PreparedAction,
+    pub(crate) attempt: &'a Attempt,
     pub(crate) outcome: &'a ExecuteOutcome,
-    /// Its inputs, if reuse has read them already.
-    pub(crate) tree: Option<Arc<Tree>>,
-    /// Whether its client has refused a cached result.
-    pub(crate) is_forced: bool,
+    /// `None` if it has taken no part in reuse.
+    pub(crate) candidate: Option<&'a Candidate<'a>>,
     /// Set if it has succeeded, and was observed completely.
     pub(crate) observed: Option<ObservedRun>,
-    /// The command's mark of evidence before the run, if it was observed.
-    pub(crate) mark: Option<Bytes>,
 }
 
 impl EndedRun<'_> {
     /// Call it before the client learns of the end. It also works on a node that reuses nothing.
     pub(crate) fn record(self) {
-        let action = self.action.digest;
+        let action = self.attempt.action.digest;
         if let Err(error) = self.update_runs() {
             tracing::warn!(%action, %error, "can't update the observed runs of a command");
         }
     }
 
     fn update_runs(self) -> Result<(), ExecError> {
-        let Self { reuse, inputs, action, outcome, tree, is_forced, mut observed, mut mark } = self;
+        let Self { reuse, inputs, attempt, outcome, candidate, mut observed } = self;
+        let action = &*attempt.action;
         let has_run = matches!(outcome.error, None | Some(ExecError::TimedOut));
         let Some(command) = action.reuse_key.filter(|_| has_run && action.is_isolated()) else {
             return Ok(());
@@ -55,7 +52,8 @@ impl EndedRun<'_> {
         };
         let has_failed =
             outcome.error.is_some() || outcome.result.iter().any(|it| it.exit_code != 0);
-        if is_forced || has_failed {
+        let mut mark = candidate.and_then(|candidate| candidate.mark.clone());
+        if !attempt.accepts_reuse || has_failed {
             observed = observed.filter(|_| is_unchanged(&mark));
             mark = Some(block_on(cache.note_evidence(command))?);
         }
@@ -63,7 +61,7 @@ impl EndedRun<'_> {
         let count = record.runs.len();
         let mut is_confirmed = false;
         if count > 0 {
-            let tree = tree.map_or_else(|| inputs.read(action), Ok)?;
+            let tree = candidate.map_or_else(|| inputs.read(action), |it| Ok(it.tree.clone()))?;
             for run in std::mem::take(&mut record.runs) {
                 let is_equivalent = has_equal_inputs(&run, &tree);
                 if is_equivalent && !agrees(action, outcome, &run) {

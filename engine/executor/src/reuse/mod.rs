@@ -97,7 +97,7 @@ pub(crate) struct Candidate<'a> {
     /// The run time of the command's latest observed run.
     last_run_time: Option<Duration>,
     /// The command's mark of evidence before the run.
-    pub(crate) mark: Option<Bytes>,
+    mark: Option<Bytes>,
     /// The run that step 1 has found, and its result.
     found: Option<(ObservedRun, ActionResult)>,
 }
