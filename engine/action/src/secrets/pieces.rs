@@ -411,7 +411,7 @@ mod tests {
             ("ci:opensesame", &["opensesame"]),
             ("A=b\nDSN=ci:opensesame@tcp(db:3306)/app", &["opensesame"]),
             ("---\nBUNDLE_GEMS__EXAMPLE: \"ci:opensesame\"", &["opensesame"]),
-            ("---\nBUNDLE_MIRROR__ALL: \"https://mirror.example\"", &[]),
+            ("---\nBUNDLE_MIRROR__ALL: \"https://localhost/gems\"", &[]),
             ("# password rotation is due\nmachine a login ci password opensesame", &["opensesame"]),
             ("-----BEGIN EC PARAMETERS-----\nk3Jd8sLq0Zx7\n-----END EC PARAMETERS-----", &[]),
             ("token = \"Bearer opensesame\"", &["Bearer opensesame", "opensesame"]),
