@@ -142,7 +142,8 @@ pub fn start_cores(
     Ok(RunningCores { threads, manager: start_manager(disks.manager, backend)? })
 }
 
-/// The manager's thread has the CPUs of the caller.
+/// The manager's thread has the CPUs of the caller. Returns when it has started the threads that
+/// watch the disks, so that a store that serves needs no further thread.
 fn start_manager(
     manager: DiskManager,
     backend: IoBackend,
@@ -150,11 +151,18 @@ fn start_manager(
     let ((stop, is_stopped), (running, stopped)) = (oneshot::channel(), mpsc::sync_channel(0));
     // It has only blocking work, for which glommio would lock memory in vain.
     let backend = if backend == IoBackend::Glommio { IoBackend::IoUring } else { backend };
+    let (started, has_started) = mpsc::sync_channel(1);
     executor::spawn_executor("disks", backend, None, move || async move {
         let (env, _running) = (Env::real(), running);
         let manage = manager.run(env.clone(), async { _ = is_stopped.await });
-        futures_lite::future::or(manage, env.timers.run()).await;
+        // This is polled after the manager, which starts those threads in its first poll.
+        let run_timers = async {
+            _ = started.send(());
+            env.timers.run().await;
+        };
+        futures_lite::future::or(manage, run_timers).await;
     })?;
+    has_started.recv().map_err(std::io::Error::other)?;
     Ok((stop, stopped))
 }
 
