@@ -1,4 +1,4 @@
-//! The file operations that differ between Unix and Windows.
+//! The system calls that differ between Unix and Windows.
 
 pub(crate) use self::current::*;
 
@@ -44,6 +44,10 @@ mod current {
         Ok(())
     }
 
+    pub(crate) fn parent_id() -> Option<u32> {
+        Some(std::os::unix::process::parent_id())
+    }
+
     /// Whether standard input is a terminal or /dev/null.
     pub(crate) fn is_input_a_device() -> bool {
         let input = io::stdin().as_fd().try_clone_to_owned().map(File::from);
@@ -81,6 +85,10 @@ mod current {
 
     pub(crate) fn create_file(path: &Path, _mode: u32) -> io::Result<File> {
         File::create_new(path)
+    }
+
+    pub(crate) const fn parent_id() -> Option<u32> {
+        None
     }
 
     pub(crate) fn is_input_a_device() -> bool {

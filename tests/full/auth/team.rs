@@ -448,7 +448,9 @@ fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
         (&policy, "", &policy, true),
         (header, "--all-projects", header, true),
         ("", "--all-projects", "test --bes_header=key=secret", true),
-        ("", "--all-projects", "build:old --remote_cache=old --remote_header=key=secret", false),
+        ("", "--all-projects", "build:old --remote_cache=old --remote_header=key=secret", true),
+        ("", "--all-projects", "build:old --remote_cache=old", false),
+        ("build:ci --remote_header=key=secret", "", "build:ci --remote_header=key=secret", false),
         ("", "--all-projects", &format!("{own} --remote_header=x-proxy=a"), false),
     ] {
         team.shell.write("work/.bazelrc", before);
@@ -464,6 +466,23 @@ fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
     team.shell.write("work/.bazelrc", &policy);
     let output = team.shell.run("cd work; ringforge doctor --node");
     assert!(output.contains("Bazel refuses --invocation_policy (.bazelrc:2)"), "{output}");
+}
+
+#[test]
+fn a_bazel_server_that_was_refused_sends_no_events_after_the_header_is_removed() {
+    let team = Team::start(&[]);
+    team.shell.write("work/MODULE.bazel", "");
+    let service = "google.devtools.build.v1.PublishBuildEvent";
+    team.shell
+        .write("uri", &format!(r#"{{"uri": "https://localhost:{}/{service}"}}"#, team.node.port()));
+    // Each shell stands for one server.
+    let output = team.shell.run(
+        "cd work; ringforge login <~/admin >/dev/null
+        echo build --bes_header=key=secret >.bazelrc; ringforge get <~/uri || true
+        rm .bazelrc; ringforge get <~/uri || true",
+    );
+    assert!(output.matches("`bazel shutdown`").count() == 2 && !output.contains("rf_"), "{output}");
+    assert!(team.shell.run("cd work; ringforge get <~/uri; true").contains("Bearer rf_"));
 }
 
 #[test]

@@ -101,7 +101,7 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
         Ok(Some(login)) if arguments.tls.token_file.is_none() => {
             findings.ok("bazel", format!("it uses your login {}", scope::describe(&login)));
             for (problem, remedy) in find_bazel_problems(&login, &node).await {
-                findings.warning("bazel", problem, remedy);
+                findings.warning("bazel", problem, &remedy);
             }
         }
         _ => {

@@ -30,7 +30,7 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn find_bazel_problems(
     login: &SavedLogin,
     node: &NodeClient,
-) -> Vec<(String, &'static str)> {
+) -> Vec<(String, String)> {
     let again = "run `ringforge login` again";
     let mut problems = Vec::new();
     if let Some(version) = bazel_version().filter(|version| *version < VERSION_MIN) {
@@ -54,11 +54,14 @@ pub(crate) async fn find_bazel_problems(
         let text = format!("Bazel may fail to open {}, whose path is not ASCII", file.display());
         problems.push((text, "if so, copy it elsewhere, and log in with --ca, --cert or --key"));
     }
+    let mut problems =
+        Vec::from_iter(problems.into_iter().map(|(text, remedy)| (text, remedy.to_owned())));
     if let Some(root) = find_workspace()
         && let Ok(flags) = ProjectFlags::read(login, &root)
     {
         problems.extend(flags.conflicts());
-        let remedy = "change those lines, or add --remote_executor= to use only the cache";
+        let remedy =
+            "change those lines, or add --remote_executor= to use only the cache".to_owned();
         problems.extend(find_refused_properties(&flags, node).await.map(|text| (text, remedy)));
     }
     problems

@@ -7,17 +7,20 @@ use crate::{
         ClientTlsArguments,
         ci_job::CiJob,
         credentials::{connect_settings, variable},
-        saved_login::{OTHER_JOB_TEXT, SavedLogin},
+        saved_login::{OTHER_JOB_TEXT, SavedLogin, login_directory},
         workspace::find_workspace,
     },
     output,
+    private_files::rewrite_file,
+    system_calls::parent_id,
 };
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use base::settings::NODE_VARIABLE;
 use serde::Deserialize;
 use serde_json::json;
 use std::{
     collections::BTreeMap,
+    fs,
     io::{self, Read},
     time::{Duration, SystemTime},
 };
@@ -26,6 +29,10 @@ use tonic::transport::Uri;
 /// A running Bazel server asks again after this time, instead of half an hour. It may outlive a CI
 /// job that was killed, or get another service's headers with the next commit.
 const CACHED_FOR: Duration = Duration::from_secs(3);
+/// Has the process ID of the Bazel server that was refused last.
+const REFUSAL_FILE: &str = "refused-bazel";
+/// Longer than Bazel tries to send a build's events.
+const RETRIED_FOR: Duration = Duration::from_secs(600);
 const EVENTS_SERVICE: &str = "/google.devtools.build.v1.PublishBuildEvent";
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
 
@@ -52,23 +59,24 @@ fn check_project(uri: &str) -> anyhow::Result<()> {
     let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };
     let flags = ProjectFlags::read(&login, &root)?;
     let headers = flags.sent_headers();
-    let remedy = match flags.foreign_policy() {
-        Some(policy) => {
-            format!("remove those lines; no login can, beside {}", flags.list(&[policy]))
-        }
-        None => format!(
-            "run `ringforge login {}` in this workspace, or remove those lines",
-            login.authority()
-        ),
-    };
-    let lines = flags.list(&headers);
-    // A running server would go on trying to send the refused build's events, with its headers.
-    ensure!(
-        headers.is_empty(),
-        "Bazel would send {lines} to {}: first run `bazel shutdown`, then {remedy}",
-        login.node
-    );
-    Ok(())
+    // A running server goes on trying to send a refused build's events, with that build's headers.
+    let refusal = login_directory()?.join(REFUSAL_FILE);
+    let server = parent_id().map(|id| id.to_string());
+    if headers.is_empty() {
+        let age = || fs::metadata(&refusal).ok()?.modified().ok()?.elapsed().ok();
+        let is_recent = uri.contains(EVENTS_SERVICE) && age().is_some_and(|age| age < RETRIED_FOR);
+        let was_refused = is_recent && fs::read_to_string(&refusal).ok() == server;
+        ensure!(!was_refused, "Bazel still has another service's headers: run `bazel shutdown`");
+        return Ok(());
+    }
+    // The build is refused even if this fails.
+    drop(server.map(|server| rewrite_file(&refusal, &server)));
+    bail!(
+        "Bazel may send {} to {}: first run `bazel shutdown`, then {}",
+        flags.list(&headers),
+        login.node,
+        flags.leftover_remedy()
+    )
 }
 
 fn find_headers(uri: &str, job: Option<SavedLogin>) -> anyhow::Result<Vec<(String, String)>> {

@@ -102,7 +102,7 @@ impl<'a> ProjectFlags<'a> {
     }
 
     /// With one, the login can remove no flag.
-    pub(super) fn foreign_policy(&self) -> Option<&RcOption> {
+    fn foreign_policy(&self) -> Option<&RcOption> {
         let mut all = self.files.options.iter().filter(|it| it.command == "startup");
         all.find(|it| it.name == POLICY_FLAG && !self.is_own(it))
     }
@@ -183,7 +183,7 @@ impl<'a> ProjectFlags<'a> {
 
     /// The lines with which Bazel does not use the login, or gives the node what is not meant for
     /// it. Each text has its remedy.
-    pub(super) fn conflicts(&self) -> Vec<(String, &'static str)> {
+    pub(super) fn conflicts(&self) -> Vec<(String, String)> {
         let is_in_effect =
             self.files.options.iter().any(|it| self.is_own(it) && self.names_node(it));
         if !is_in_effect {
@@ -207,14 +207,17 @@ impl<'a> ProjectFlags<'a> {
             });
         }
         let describe = |(config, options): (&str, Vec<&RcOption>)| match config {
-            "" => (format!("Bazel uses {} instead of the login", self.list(&options)), REMEDY),
+            "" => (
+                format!("Bazel uses {} instead of the login", self.list(&options)),
+                REMEDY.to_owned(),
+            ),
             _ => (
                 format!(
                     "--config={} overrides the login with {}",
                     printable(config),
                     self.list(&options)
                 ),
-                "remove those lines, or do without that configuration",
+                "remove those lines, or do without that configuration".to_owned(),
             ),
         };
         let mut conflicts: Vec<_> = by_config.into_iter().map(describe).collect();
@@ -223,30 +226,39 @@ impl<'a> ProjectFlags<'a> {
             && self.files.options.iter().any(has_policy)
         {
             let text = format!("Bazel refuses {} beside that of the login", self.list(&[policy]));
-            conflicts.push((text, "log in again here"));
+            conflicts.push((text, "log in again here".to_owned()));
         }
         let left: Vec<_> = self.leftovers().filter(|option| !self.is_removed(option)).collect();
         if !left.is_empty() {
             let text = format!("{} would also apply to this node", self.list(&left));
-            let beside_policy = "remove those lines; no login can, beside an --invocation_policy";
-            conflicts.push((text, self.foreign_policy().map_or(REMEDY, |_| beside_policy)));
+            conflicts.push((text, self.leftover_remedy()));
         }
         conflicts
     }
 
-    /// The leftover headers that Bazel sends without any `--config`. A login of 1.1.0 has none,
-    /// because it leaves the project's other services in use.
+    /// The leftover headers that Bazel may send. Those of any `--config` count, because a credential
+    /// helper does not learn a command's flags. A login of 1.1.0 has none, because it leaves the
+    /// project's other services in use.
     pub(super) fn sent_headers(&self) -> Vec<&RcOption> {
         let is_current = |it: &RcOption| self.is_own(it) && !it.config.is_empty();
-        let commands = BTreeSet::from_iter(self.files.options.iter().map(|it| &*it.command));
         if !self.files.options.iter().any(|it| is_current(it) && self.names_node(it)) {
             return Vec::new();
         }
-        let used = commands.into_iter().flat_map(|command| self.files.in_effect(command, ""));
-        let used = BTreeSet::from_iter(used.map(std::ptr::from_ref));
         let headers = self.leftovers().filter(|it| kind_of(it.name) == Some(Kind::Header));
-        let headers = headers.filter(|it| used.contains(&std::ptr::from_ref(*it)));
         headers.filter(|it| !self.is_removed(it)).collect()
+    }
+
+    /// What to do about leftovers that the login has not removed.
+    pub(super) fn leftover_remedy(&self) -> String {
+        match self.foreign_policy() {
+            Some(policy) => {
+                format!("remove those lines; no login can, beside {}", self.list(&[policy]))
+            }
+            None => format!(
+                "run `ringforge login {}` in this workspace, or remove those lines",
+                self.login.authority()
+            ),
+        }
     }
 
     /// Without the values, which may be secrets.
