@@ -4,14 +4,19 @@
 use bytes::Bytes;
 use proto::{
     bytestream::WriteRequest,
-    reapi::{BatchUpdateBlobsRequest, Digest, Directory, FileNode, batch_update_blobs_request},
+    reapi::{
+        ActionResult, BatchUpdateBlobsRequest, Digest, Directory, FileNode,
+        batch_update_blobs_request,
+    },
 };
 use ringforge_tests::{
     Node,
     action::{InputTree, Job},
-    client::{Client, digest},
+    client::{Client, build_metadata, digest},
     eventually,
     ext4_mount::Ext4Mount,
+    free_address,
+    metrics::scrape,
     require_root, until,
 };
 use std::{fs, path::Path, process::Command};
@@ -176,6 +181,44 @@ async fn leased_blobs_outlive_others() {
     assert_eq!(count_present(&client, leased).await, leased.len());
     let others_digests: Vec<Digest> = others.iter().map(|(digest, _)| digest.clone()).collect();
     assert!(!client.find_missing(others_digests).await.unwrap().is_empty());
+}
+
+/// Pages need the command to mask what the action has printed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_hit_that_has_printed_keeps_its_command() {
+    let pages = free_address();
+    let node = Node::temporary(&[&SMALL_STORE[..], &[("METRICS__LISTEN", &pages)]].concat());
+    let (client, from) = (node.client().await, build_metadata("hits", "//:a", "Genrule"));
+    let jobs = ["warning", ""].map(|printed| (Job::new(&["echo", printed]), printed));
+    for (job, printed) in &jobs {
+        client.put(job.blobs()).await;
+        let stdout_digest = client.put([(*printed).into()]).await.pop();
+        let result = ActionResult { stdout_digest, ..Default::default() };
+        client.put_result(&job.digest(), result, &from).await;
+    }
+    // Each scrape is itself one such request to each core.
+    let mut scrapes = 0;
+    let mut from_threads = || {
+        scrapes += 1;
+        let text = scrape(&pages);
+        let counts = text.lines().filter_map(|line| line.split_once(r#"from="elsewhere"} "#));
+        counts.map(|(_, count)| count.parse::<i64>().unwrap() - scrapes).sum::<i64>()
+    };
+    for round in 0..20 {
+        let before = from_threads();
+        for (job, _) in &jobs {
+            client.get_result(&job.digest(), &from).await.unwrap();
+        }
+        until("the renewal", || from_threads() > before);
+        for number in round * 100..(round + 1) * 100 {
+            put(&client, &blob(number)).await.unwrap();
+        }
+    }
+    for (job, printed) in &jobs {
+        let digests = job.blobs().iter().map(|blob| digest(blob)).collect();
+        let missing = client.find_missing(digests).await.unwrap();
+        assert_eq!(missing.len(), if printed.is_empty() { 2 } else { 0 }, "{printed}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -24,6 +24,7 @@ use std::{io, sync::Arc, time::Duration};
 use tokio::{
     runtime::{self, Handle},
     sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinHandle,
 };
 use tonic::Status;
 
@@ -130,6 +131,7 @@ impl BuildContext {
 
     /// Collects the calls of the data cores for as long as it is polled.
     pub async fn record_calls(self) {
+        let mut renewal: Option<JoinHandle<()>> = None;
         loop {
             let collect_when_due = async {
                 loop {
@@ -139,6 +141,10 @@ impl BuildContext {
             };
             let _ = tokio::time::timeout(COLLECT_INTERVAL, collect_when_due).await;
             self.with_recorder(Recorder::save_due).await;
+            if renewal.as_ref().is_none_or(JoinHandle::is_finished) {
+                let hits = self.with_recorder(Recorder::take_printed_hits).await;
+                renewal = Some(tokio::spawn(self.clone().renew_commands(hits)));
+            }
         }
     }
 

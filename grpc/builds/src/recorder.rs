@@ -8,7 +8,7 @@ use crate::{
     },
     store::{BuildStore, REFUSED_BUILDS_MAX},
 };
-use base::log_limiter::LogLimiter;
+use base::{digest::Digest, log_limiter::LogLimiter};
 use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 use proto::node::{BuildSummary, CallFilter, StoredBuild};
@@ -33,6 +33,8 @@ const BUILDS_MAX: usize = 2000;
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 /// The same limit for running builds, which would have to be read again at their next call.
 const RUNNING_MEMORY_BYTES_MAX: usize = 512 << 20;
+/// Further hits are left out until these are taken.
+const PRINTED_HITS_MAX: usize = 100_000;
 
 pub(crate) struct Recorder {
     calls: BuildLogs,
@@ -49,6 +51,8 @@ struct LiveBuilds {
     all: Vec<LiveBuild>,
     /// Positions in `all`.
     by_id: HashMap<Box<str>, Vec<usize>>,
+    /// The instance and the action of recent hits that have standard output or standard error.
+    printed_hits: Vec<(Box<str>, Digest)>,
 }
 
 struct LiveBuild {
@@ -111,6 +115,10 @@ impl Recorder {
         self.save(&mut self.current(), false);
     }
 
+    pub(crate) fn take_printed_hits(&self) -> Vec<(Box<str>, Digest)> {
+        std::mem::take(&mut self.builds.lock().printed_hits)
+    }
+
     pub(crate) fn save_all(&self) {
         self.save(&mut self.current(), true);
         // The next start imports the files if this fails.
@@ -149,6 +157,11 @@ impl Recorder {
         self.change(&mut builds, all(), BuildRecord::add_calls);
         // After all counts, because another core may have looked the action up.
         self.change(&mut builds, all().filter(|one| one.event.is_some()), BuildRecord::add_event);
+        let printed = all().filter(|one| one.counts.has_printed);
+        let hits =
+            printed.filter_map(|one| Some((one.origin.instance.clone()?, one.counts.lookup?.0)));
+        let free = PRINTED_HITS_MAX - builds.printed_hits.len();
+        builds.printed_hits.extend(hits.take(free));
         let lost: u64 = logs.iter().map(|log| log.lost).sum();
         if lost > 0 {
             tracing::warn!(

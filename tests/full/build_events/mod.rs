@@ -6,6 +6,7 @@ mod cluster;
 mod disks;
 mod limits;
 mod matrix;
+mod rule_secrets;
 mod secrets;
 mod streams;
 

@@ -67,7 +67,7 @@ pub(super) fn agrees_with_options(limit: &BuildLimit, list: &OptionList) -> bool
 
 /// `--jobs`, if it is a number.
 pub(super) fn jobs(list: &OptionList) -> Option<usize> {
-    list.options.iter().rev().find_map(|option| option.strip_prefix("--jobs="))?.parse().ok()
+    super::last_value(&list.options, "--jobs=")?.parse().ok()
 }
 
 /// For how long exactly one of the intervals was open, exactly two, and so on.

@@ -19,3 +19,8 @@ pub(crate) mod targets;
 mod time_shares;
 pub(crate) mod timeline;
 pub(crate) mod view;
+
+/// The value that counts for an option. `start` is such as `--jobs=`.
+pub(crate) fn last_value<'a>(options: &'a [String], start: &str) -> Option<&'a str> {
+    options.iter().rev().find_map(|option| option.strip_prefix(start))
+}

@@ -202,7 +202,7 @@ fn avoidable_cause(explained: &BuildExplanation) -> Option<(&MissCause, u64)> {
 
 /// How many shards Bazel's options let run concurrently.
 fn concurrent_tests_max(options: &[String]) -> u64 {
-    let value = |flag: &str| options.iter().rev().find_map(|option| option.strip_prefix(flag));
+    let value = |flag: &str| crate::events::last_value(options, flag);
     if value("--test_output=") == Some("streamed")
         || value("--test_sharding_strategy=") == Some("disabled")
         || value("--test_strategy=") == Some("exclusive")

@@ -1,7 +1,12 @@
 //! [`MaskedBuild`]: the texts of a build as a caller may see them. Logs of failures and the profile
 //! are kept with the build, without the secrets that its events declare. Others are in the CAS.
 
-use crate::{Builds, action_secrets::ShownActions, blocking::run_blocking};
+use crate::{
+    Builds,
+    action_secrets::{ActionSecrets, ShownActions},
+    blocking::run_blocking,
+    events::last_value,
+};
 use base::digest::Digest;
 use bytes::Bytes;
 use cache::Access;
@@ -12,9 +17,10 @@ use proto::node::{
 };
 use protocol::{error_status::stopping_status, reapi::file_digest};
 use reports::{
-    secrets::{PIECE_BYTES_MAX, Secrets},
+    secrets::{PIECE_BYTES_MAX, Secrets, quoted_output},
     summaries::source,
 };
+use std::ops::Range;
 use tokio::sync::{OnceCell, Semaphore};
 use tonic::Status;
 
@@ -36,7 +42,7 @@ pub struct MaskedBuild {
     /// Read with the first file that comes from the CAS.
     secrets: OnceCell<Secrets>,
     /// Read with the first text.
-    secrets_of_actions: OnceCell<Secrets>,
+    secrets_of_actions: OnceCell<ActionSecrets>,
 }
 
 impl Builds {
@@ -66,19 +72,42 @@ impl MaskedBuild {
     }
 
     pub async fn secrets_of_actions(&self) -> &Secrets {
+        &self.action_secrets().await.secrets
+    }
+
+    /// Whether the logs in the CAS are withheld, because the command of a passed test is not known.
+    pub async fn withholds_passed_tests(&self) -> bool {
+        self.action_secrets().await.lacks_passed_test
+    }
+
+    async fn action_secrets(&self) -> &ActionSecrets {
         let read = async || {
             let shown = self.shown_actions();
             let (instance, id) = (self.name.instance_name(), &self.name.id);
-            self.builds.context.secrets_of_actions(instance, id, shown).await
+            let mut found = self.builds.context.secrets_of_actions(instance, id, shown).await;
+            found.lacks_passed_test |= !found.has_target && self.may_be_cached_test().await;
+            found
         };
         self.secrets_of_actions.get_or_init(read).await
     }
 
+    /// A target that is no such test and has no calls has run only on the client.
+    async fn may_be_cached_test(&self) -> bool {
+        let (name, target) = (Some(self.name.clone()), self.target.clone());
+        let request = GetInvocationRequest { name, target, ..GetInvocationRequest::default() };
+        let found = self.builds.invocation(request).await;
+        found.map_or(true, |found| found.targets.iter().any(|target| target.is_cached))
+    }
+
+    fn test_output(&self) -> Option<&str> {
+        last_value(&self.invocation.options, "--test_output=")
+    }
+
     fn shown_actions(&self) -> ShownActions {
-        let Invocation { summary, options, are_options_cut, .. } = &self.invocation;
+        let Invocation { summary, are_options_cut, .. } = &self.invocation;
         let summary = summary.clone().unwrap_or_default();
-        let test_output = options.iter().rev().find_map(|it| it.strip_prefix("--test_output="));
-        let has_all_logs = *are_options_cut || matches!(test_output, Some("all" | "streamed"));
+        let has_all_logs =
+            *are_options_cut || matches!(self.test_output(), Some("all" | "streamed"));
         let (search, before_ms) = (source(&summary).caller.clone(), summary.arrived_ms);
         ShownActions {
             target: self.target.clone(),
@@ -100,25 +129,52 @@ impl MaskedBuild {
         self.mask_console(self.builds.unmasked_console(request).await?).await
     }
 
-    pub async fn mask_console(&self, chunk: ConsoleChunk) -> Result<ConsoleChunk, Status> {
+    pub async fn mask_console(&self, mut chunk: ConsoleChunk) -> Result<ConsoleChunk, Status> {
         let end = chunk.offset + chunk.data.len() as u64;
+        let withheld = self.withheld_ranges(&chunk).await?;
+        if !withheld.is_empty() {
+            chunk.data = quoted_output::withhold(&chunk.data, &withheld).into();
+        }
         let secrets = self.secrets_of_actions().await.clone();
         if secrets.is_empty() || chunk.data.is_empty() {
             return Ok(ConsoleChunk { end, ..chunk });
         }
         // A value may cross either end.
-        let read = async |offset: u64| {
-            let (name, bytes_max) = (Some(self.name.clone()), PIECE_BYTES_MAX as u32);
-            let request = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
-            self.builds.unmasked_console(request).await.map(|chunk| chunk.data)
-        };
-        let start = chunk.offset.min(PIECE_BYTES_MAX as u64) as usize;
-        let mut before = read(chunk.offset - start as u64).await?;
-        before.truncate(start);
+        let before = self.console_before(chunk.offset, PIECE_BYTES_MAX).await?;
         let part = before.len()..before.len() + chunk.data.len();
-        let wider = [before, chunk.data, read(end).await?].concat();
+        let wider = [before, chunk.data, self.read_console(end, PIECE_BYTES_MAX).await?].concat();
         let masked = self.off_thread(move || secrets.mask_part(&wider, part)).await;
         Ok(ConsoleChunk { data: masked.ok_or_else(stopping_status)?.into(), end, ..chunk })
+    }
+
+    /// The parts of an unmasked chunk that may be the output of an action with an unknown command.
+    pub async fn withheld_ranges(&self, chunk: &ConsoleChunk) -> Result<Vec<Range<usize>>, Status> {
+        if chunk.data.is_empty() || !self.action_secrets().await.lacks_quoted {
+            return Ok(Vec::new());
+        }
+        // No line announces a streamed log.
+        if self.test_output() == Some("streamed") {
+            return Ok(Vec::from_iter(Some(0..chunk.data.len())));
+        }
+        let before = self.console_before(chunk.offset, quoted_output::LOOK_BEHIND_BYTES).await?;
+        let (start, is_from_start) = (before.len(), before.len() as u64 == chunk.offset);
+        let log = [before, chunk.data.clone()].concat();
+        let ranges = self.off_thread(move || quoted_output::find(&log, is_from_start)).await;
+        let ranges = ranges.ok_or_else(stopping_status)?.into_iter().filter(|it| it.end > start);
+        Ok(ranges.map(|it| it.start.saturating_sub(start)..it.end - start).collect())
+    }
+
+    async fn console_before(&self, offset: u64, bytes_max: usize) -> Result<Bytes, Status> {
+        let length = offset.min(bytes_max as u64) as usize;
+        let mut before = self.read_console(offset - length as u64, length.max(1)).await?;
+        before.truncate(length);
+        Ok(before)
+    }
+
+    async fn read_console(&self, offset: u64, bytes_max: usize) -> Result<Bytes, Status> {
+        let (name, bytes_max) = (Some(self.name.clone()), bytes_max as u32);
+        let request = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
+        Ok(self.builds.unmasked_console(request).await?.data)
     }
 
     /// Sets the `text` of a file to the end of its content, unless it is set.
@@ -172,6 +228,9 @@ impl MaskedBuild {
         }
         let cas = self.builds.context.node.cache.cas(instance, Access::Operator);
         let content = cas.for_other_threads().read(digest, FILE_BYTES_MAX).await.ok()?;
+        if self.withholds_passed_tests().await {
+            return self.mask_file(&Secrets::unknown(), content).await;
+        }
         let content = self.mask_file(self.secrets().await.ok()?, content).await?;
         self.mask_file(self.secrets_of_actions().await, content).await
     }

@@ -6,12 +6,13 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use builds::report::{MaskedBuild, line_start};
+use builds::report::line_start;
 use futures_util::{StreamExt, stream};
 use proto::node::{ConsoleChunk, ReadConsoleRequest};
 use protocol::error_status::stopping_status;
 use reports::{secrets::Secrets, terminal::without_escapes};
 use serde_json::{Value, json};
+use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 const PAGE_BYTES: u32 = 256 << 10;
@@ -50,7 +51,10 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
     for _ in 0..SEARCHED_PIECES_MAX {
         let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(end), bytes_max };
-        let piece = build.pages.builds(build.request).unmasked_console(query).await?.data;
+        let chunk = build.pages.builds(build.request).unmasked_console(query).await?;
+        let (withheld, mut piece) = (build.withheld_ranges(&chunk).await?, Vec::from(chunk.data));
+        // Blank lines keep the offsets of the others.
+        withheld.into_iter().for_each(|range| piece[range].fill(b'\n'));
         if piece.is_empty() || lines.len() == MATCHES_MAX {
             break;
         }
@@ -93,26 +97,25 @@ fn whole_lines(piece: &[u8]) -> &[u8] {
 
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let build = OpenBuild::open_summary(pages, request).await?;
-    let secrets = build.secrets_of_actions().await.clone();
-    let MaskedBuild { name, invocation, .. } = build.masked;
+    let build = Arc::new(build.masked);
     // A running build's log grows. The download ends where the log ended at its start.
-    let size = invocation.summary.unwrap_or_default().console_bytes;
+    let size = build.invocation.summary.as_ref().map_or(0, |summary| summary.console_bytes);
     request.caller.charge_bytes(size)?;
-    let file_name = format!("{}.log", name.id);
+    let file_name = format!("{}.log", build.name.id);
     let service = pages.builds(request);
     let pieces = stream::try_unfold(0, move |offset: u64| {
-        let (name, bytes_max) = (Some(name.clone()), DOWNLOAD_PIECE_BYTES);
+        let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
         let service = service.clone();
-        let secrets = secrets.clone();
+        let build = build.clone();
         async move {
             if offset >= size {
                 return Ok(None);
             }
-            let data = service.unmasked_console(query).await?.data;
-            let data = data.slice_ref(whole_lines(&data));
-            let next = offset + data.len() as u64;
-            Ok((next > offset).then(|| (secrets.mask_file(data), next)))
+            let mut chunk = service.unmasked_console(query).await?;
+            chunk.data.truncate(whole_lines(&chunk.data).len());
+            let ConsoleChunk { data, end, .. } = build.mask_console(chunk).await?;
+            Ok((end > offset).then_some((data, end)))
         }
     });
     Ok(Page::Download { name: file_name, size: None, content: pieces.boxed() })

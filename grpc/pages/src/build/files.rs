@@ -27,9 +27,10 @@ pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> Page
     let instance = request.parameter("cas_instance");
     let is_log = LOG_NAMES.contains(&&*request.parameter("name"));
     let permits = build.reserve(digest.size()).await;
-    let of_actions = build.secrets_of_actions().await;
+    let has_values =
+        !build.secrets_of_actions().await.is_empty() || build.withholds_passed_tests().await;
     let mut masked = build.read_kept(digest.hex()).await.ok();
-    if masked.is_none() && is_log && !(build.secrets().await?.is_empty() && of_actions.is_empty()) {
+    if masked.is_none() && is_log && (has_values || !build.secrets().await?.is_empty()) {
         request.caller.check_permission(Permission::Read, &instance)?;
         if digest.size() > FILE_BYTES_MAX {
             let message = "The log is withheld: secrets can't be masked in more than 32 MiB.";

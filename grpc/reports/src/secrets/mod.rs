@@ -16,6 +16,7 @@ pub mod console;
 pub mod fingerprints;
 mod free_form;
 pub mod patterns;
+pub mod quoted_output;
 #[cfg(test)]
 mod tests;
 
@@ -87,6 +88,11 @@ pub struct Secrets {
 }
 
 impl Secrets {
+    /// Secrets that withhold all text.
+    pub fn unknown() -> Self {
+        Self { is_incomplete: true, ..Self::default() }
+    }
+
     /// Forgets all values.
     #[must_use]
     pub fn only_allow_list(self) -> Self {

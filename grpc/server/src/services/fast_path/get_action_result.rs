@@ -17,7 +17,7 @@ use net::{
     auth::{Permission, RequestHead},
     protocol::encoded_message::EncodedMessage,
 };
-use proto::message_fields::{InvalidMessage, MessageFields};
+use proto::message_fields::{FieldValue, InvalidMessage, MessageFields};
 use protocol::{
     error_status::blob_status,
     reapi::{SentDigest, parse_digest, parse_digest_function},
@@ -33,6 +33,7 @@ pub(crate) const NO_RESULT: &str = "no complete result is cached for this action
 /// Fields of an ActionResult.
 const STDOUT_RAW: u32 = 5;
 const STDOUT_DIGEST: u32 = 6;
+const STDERR_RAW: u32 = 7;
 const STDERR_DIGEST: u32 = 8;
 
 /// A GetActionResultRequest.
@@ -59,7 +60,7 @@ pub(super) async fn serve(
     let found = find_complete_result(context, &blobs, action, &request.inline).await?;
     if let Some(build) = build {
         build.count_lookup(action, found.is_some());
-        if found.as_ref().is_some_and(may_have_printed) {
+        if found.as_ref().is_some_and(has_output) {
             build.note_printed();
         }
     }
@@ -106,13 +107,18 @@ async fn find_action(blobs: &Cas, request: &ResultRequest<'_>) -> Result<Digest,
     }
 }
 
-/// An encoded result is not decoded for this, so an empty stream counts too.
-fn may_have_printed(result: &CompleteResult) -> bool {
+/// As [`has_printed`], without decoding an encoded result.
+fn has_output(result: &CompleteResult) -> bool {
+    let is_output = |(number, value): (u32, FieldValue<'_>)| match (number, value.bytes()) {
+        (STDOUT_RAW | STDERR_RAW, Ok(text)) => !text.is_empty(),
+        (STDOUT_DIGEST | STDERR_DIGEST, Ok(digest)) => {
+            SentDigest::decode(digest).is_ok_and(|digest| digest.size_bytes > 0)
+        }
+        _ => false,
+    };
     match result {
         CompleteResult::Decoded(result) => has_printed(result),
-        CompleteResult::Encoded(result) => MessageFields::new(result)
-            .flatten()
-            .any(|(number, _)| (STDOUT_RAW..=STDERR_DIGEST).contains(&number)),
+        CompleteResult::Encoded(result) => MessageFields::new(result).flatten().any(is_output),
     }
 }
 
