@@ -106,26 +106,30 @@ async fn a_reused_result_is_cached_shown_and_counted_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn a_package_in_node_modules_is_observed_once_it_has_changed() {
+async fn a_package_among_few_is_observed_at_once_and_among_many_once_it_has_changed() {
     require_root!();
     let node = own_node(&SETTINGS).await;
-    let reader = Job::shell("sleep 0.02; cat node_modules/own/used >out").outputs(&["out"]);
-    let job = |used: &'static str, unused: &'static str| {
-        let own = InputTree::new().file("unused", unused).file("used", used);
-        let modules = (10..50).fold(InputTree::new().directory("own", own), |all, number| {
-            all.directory(&format!("p{number}"), InputTree::new().file("index", number.to_string()))
-        });
-        let inputs = InputTree::new().directory("node_modules", modules).file("other", "");
-        reader.clone().inputs(inputs)
-    };
-    for (used, unused, expected) in [
-        ("a", "1", false),
-        ("a", "2", false),
-        ("a", "3", true),
-        ("b", "3", false),
-        ("b", "4", true),
-    ] {
-        assert_eq!(node.run(&job(used, unused)).await.cached_result, expected, "{used} {unused}");
+    let reader = Job::shell("sleep 0.05; cat node_modules/own/used >out").outputs(&["out"]);
+    for (packages, is_first_edit_reused) in [(2000, false), (40, true)] {
+        let job = |used: &'static str, unused: &'static str| {
+            let own =
+                InputTree::new().file(&format!("unused{packages}"), unused).file("used", used);
+            let modules = (0..packages).fold(InputTree::new().directory("own", own), |all, at| {
+                all.directory(&format!("p{at:04}"), InputTree::new().file("index", "third party"))
+            });
+            let inputs = InputTree::new().directory("node_modules", modules).file("other", "");
+            reader.clone().inputs(inputs)
+        };
+        for (used, unused, expected) in [
+            ("a", "1", false),
+            ("a", "2", is_first_edit_reused),
+            ("a", "3", true),
+            ("b", "3", false),
+            ("b", "4", true),
+        ] {
+            let is_reused = node.run(&job(used, unused)).await.cached_result;
+            assert_eq!(is_reused, expected, "{packages} {used} {unused}");
+        }
     }
 }
 

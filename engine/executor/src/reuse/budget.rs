@@ -20,6 +20,9 @@ const ENTRY_COST: u64 = 7;
 /// The shares of the run time and of the saved time that may be spent on observing.
 const RUN_SHARE: f64 = 0.015;
 const SAVED_SHARE: f64 = 0.5;
+/// The limits for observing what may never change: in all, and as a fraction of the balance.
+const SPARE_COST_MAX: Duration = Duration::from_millis(250);
+const SPARE_DIVISOR: i64 = 10;
 
 pub(super) struct Budget(Vec<Account>);
 
@@ -44,6 +47,11 @@ pub(super) const fn cost(size: TreeSize) -> Duration {
 impl Account {
     pub(super) fn is_positive(&self) -> bool {
         self.0.load(Relaxed) > 0
+    }
+
+    /// Whether this cost leaves enough for the observations that are known to pay.
+    pub(super) fn can_spare(&self, cost: Duration) -> bool {
+        cost <= SPARE_COST_MAX && cost.as_micros() as i64 <= self.0.load(Relaxed) / SPARE_DIVISOR
     }
 
     pub(super) fn spend(&self, time: Duration) {

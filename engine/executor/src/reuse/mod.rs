@@ -96,6 +96,8 @@ pub(crate) struct Candidate<'a> {
     host_files: Option<Arc<ToolchainScan>>,
     /// The run time of the command's latest observed run.
     last_run_time: Option<Duration>,
+    /// Whether no observed run of the command had the same names of inputs.
+    has_new_shape: bool,
     /// The command's mark of evidence before the run.
     mark: Option<Bytes>,
     /// The run that step 1 has found, and its result.
@@ -125,11 +127,13 @@ impl Reuse {
         let host_files = if is_fetched { None } else { Some(self.toolchain.current()?) };
         let cache = action.blobs.action_cache();
         let runs = block_on(cache.get_observed_runs(command)).ok()?.runs;
+        let tree = context.inputs.read(action).ok()?;
         let mut candidate = Candidate {
             reuse: self,
             context,
             action,
-            tree: context.inputs.read(action).ok()?,
+            has_new_shape: runs.iter().all(|run| run.shape != shape(&tree)),
+            tree,
             host_files,
             last_run_time: runs.first().map(|run| Duration::from_micros(run.run_microseconds)),
             mark: block_on(cache.evidence_mark(command)).ok()?,
@@ -222,14 +226,16 @@ impl Candidate<'_> {
         }
         let is_sampled = self.context.input_sampler.iter().any(|it| it.is_sampled(self.action));
         let mut stable = self.reuse.changes.stable_directories(&self.tree);
-        if is_sampled {
+        // The history can't tell yet which packages will change, so the next edit would miss.
+        let whole = budget::cost(self.tree.size);
+        let is_short = |cost: Duration| self.last_run_time.is_some_and(|time| time < cost);
+        if is_sampled || self.has_new_shape && account.can_spare(whole) && !is_short(whole) {
             stable.clear();
         }
         let observer = Observer::new(self.tree.clone(), stable);
         let cost = budget::cost(observer.size());
         // One in 16 is observed anyway, because the command may have become slower.
-        let is_too_short = self.last_run_time.is_some_and(|time| time < cost);
-        if is_too_short && !self.action.digest.hash_prefix().is_multiple_of(16) {
+        if is_short(cost) && !self.action.digest.hash_prefix().is_multiple_of(16) {
             return None;
         }
         account.spend(cost);
