@@ -188,13 +188,13 @@ async fn leased_blobs_outlive_others() {
 async fn a_hit_that_has_printed_keeps_its_command() {
     let pages = free_address();
     let node = Node::temporary(&[&SMALL_STORE[..], &[("METRICS__LISTEN", &pages)]].concat());
-    let (client, from) = (node.client().await, build_metadata("hits", "//:a", "Genrule"));
+    let client = node.client().await;
     let jobs = ["warning", ""].map(|printed| (Job::new(&["echo", printed]), printed));
     for (job, printed) in &jobs {
         client.put(job.blobs()).await;
         let stdout_digest = client.put([(*printed).into()]).await.pop();
         let result = ActionResult { stdout_digest, ..Default::default() };
-        client.put_result(&job.digest(), result, &from).await;
+        client.put_result(&job.digest(), result, &Default::default()).await;
     }
     // Each scrape is itself one such request to each core.
     let mut scrapes = 0;
@@ -205,7 +205,8 @@ async fn a_hit_that_has_printed_keeps_its_command() {
         counts.map(|(_, count)| count.parse::<i64>().unwrap() - scrapes).sum::<i64>()
     };
     for round in 0..20 {
-        let before = from_threads();
+        let (before, from) =
+            (from_threads(), build_metadata(&format!("b{round}"), "//:a", "Genrule"));
         for (job, _) in &jobs {
             client.get_result(&job.digest(), &from).await.unwrap();
         }

@@ -131,7 +131,7 @@ impl BuildContext {
 
     /// Collects the calls of the data cores for as long as it is polled.
     pub async fn record_calls(self) {
-        let mut renewal: Option<JoinHandle<()>> = None;
+        let mut check: Option<JoinHandle<()>> = None;
         loop {
             let collect_when_due = async {
                 loop {
@@ -141,9 +141,9 @@ impl BuildContext {
             };
             let _ = tokio::time::timeout(COLLECT_INTERVAL, collect_when_due).await;
             self.with_recorder(Recorder::save_due).await;
-            if renewal.as_ref().is_none_or(JoinHandle::is_finished) {
-                let hits = self.with_recorder(Recorder::take_printed_hits).await;
-                renewal = Some(tokio::spawn(self.clone().renew_commands(hits)));
+            if check.as_ref().is_none_or(JoinHandle::is_finished) {
+                let printed = self.with_recorder(Recorder::take_printed).await;
+                check = Some(tokio::spawn(self.clone().check_printed(printed)));
             }
         }
     }

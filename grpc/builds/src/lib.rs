@@ -22,6 +22,7 @@ pub mod explain;
 pub mod findings;
 pub mod ingest;
 mod nodes;
+mod printed_actions;
 pub mod queries;
 pub mod recall;
 mod recorder;

@@ -6,6 +6,7 @@ use crate::{
         BuildKey, BuildLogs, CallLog, CallOrigin, LoggedCalls, filter, metadata::BuildMetadata,
         record::BuildRecord, recorded_instance, report::summarize,
     },
+    printed_actions::PrintedActions,
     store::{BuildStore, REFUSED_BUILDS_MAX},
 };
 use base::{digest::Digest, log_limiter::LogLimiter};
@@ -33,8 +34,6 @@ const BUILDS_MAX: usize = 2000;
 const MEMORY_BYTES_MAX: usize = 64 << 20;
 /// The same limit for running builds, which would have to be read again at their next call.
 const RUNNING_MEMORY_BYTES_MAX: usize = 512 << 20;
-/// Further hits are left out until these are taken.
-const PRINTED_HITS_MAX: usize = 100_000;
 
 pub(crate) struct Recorder {
     calls: BuildLogs,
@@ -51,8 +50,6 @@ struct LiveBuilds {
     all: Vec<LiveBuild>,
     /// Positions in `all`.
     by_id: HashMap<Box<str>, Vec<usize>>,
-    /// The instance and the action of recent hits that have standard output or standard error.
-    printed_hits: Vec<(Box<str>, Digest)>,
 }
 
 struct LiveBuild {
@@ -115,8 +112,28 @@ impl Recorder {
         self.save(&mut self.current(), false);
     }
 
-    pub(crate) fn take_printed_hits(&self) -> Vec<(Box<str>, Digest)> {
-        std::mem::take(&mut self.builds.lock().printed_hits)
+    /// The actions that were found to have printed since the last call.
+    pub(crate) fn take_printed(&self) -> Vec<PrintedActions> {
+        let take = |build: &mut LiveBuild| {
+            let actions =
+                Some(std::mem::take(&mut build.record.printed)).filter(|it| !it.is_empty())?;
+            let key = build.key();
+            Some(PrintedActions {
+                id: key.id.to_owned(),
+                instance: key.instance?.to_owned(),
+                actions,
+            })
+        };
+        self.builds.lock().all.iter_mut().filter_map(take).collect()
+    }
+
+    /// A record that has left the memory stays as it is, which only costs reads later.
+    pub(crate) fn mark_harmless(&self, key: BuildKey<'_>, actions: &[Digest]) {
+        let mut builds = self.builds.lock();
+        if let Some(at) = builds.find(key).filter(|_| !actions.is_empty()) {
+            builds.all[at].record.mark_harmless(actions);
+            builds.all[at].is_changed = true;
+        }
     }
 
     pub(crate) fn save_all(&self) {
@@ -157,11 +174,6 @@ impl Recorder {
         self.change(&mut builds, all(), BuildRecord::add_calls);
         // After all counts, because another core may have looked the action up.
         self.change(&mut builds, all().filter(|one| one.event.is_some()), BuildRecord::add_event);
-        let printed = all().filter(|one| one.counts.has_printed);
-        let hits =
-            printed.filter_map(|one| Some((one.origin.instance.clone()?, one.counts.lookup?.0)));
-        let free = PRINTED_HITS_MAX - builds.printed_hits.len();
-        builds.printed_hits.extend(hits.take(free));
         let lost: u64 = logs.iter().map(|log| log.lost).sum();
         if lost > 0 {
             tracing::warn!(

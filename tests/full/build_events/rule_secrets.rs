@@ -10,7 +10,7 @@ use proto::{
     bep::{self, build_event::Payload, build_event_id as ids},
     bes::build_event::Event,
     node::{GetInvocationRequest, ReadKeptFileRequest},
-    reapi::ActionResult,
+    reapi::{ActionResult, ExecutedActionMetadata},
 };
 use ringforge_tests::{
     action::Job,
@@ -18,7 +18,15 @@ use ringforge_tests::{
     client::{build_metadata, digest},
     free_address,
 };
-use std::fs;
+use std::{fs, path::Path};
+
+/// Gives the builds of one data directory to another, as if its CAS had evicted everything.
+fn move_builds(from: &Path, to: &Path) {
+    for name in ["builds", "invocations"] {
+        drop(fs::remove_dir_all(to.join(name)));
+        fs::rename(from.join(name), to.join(name)).unwrap();
+    }
+}
 
 #[tokio::test]
 async fn the_pages_and_commands_of_a_build_lose_the_values_that_only_a_rule_sets() {
@@ -115,7 +123,11 @@ async fn the_log_of_a_test_that_bazel_has_cached_loses_the_values_of_its_earlier
     builds.send(build("between").requests()).await.unwrap();
     let id = ids::Id::TestSummary(ids::TestSummaryId { label: "//:test".to_owned() });
     let overall_status = bep::TestStatus::Passed.into();
-    let payload = Payload::TestSummary(bep::TestSummary { overall_status, ..Default::default() });
+    let payload = Payload::TestSummary(bep::TestSummary {
+        overall_status,
+        total_num_cached: 1,
+        ..Default::default()
+    });
     let id = Some(bep::BuildEventId { id: Some(id) });
     let summary = Event::BazelEvent(any(&bep::BuildEvent { id, payload: Some(payload) }));
     let (stream, mut events) = (build("cached"), events(0, &["--test_output=all".to_owned()], log));
@@ -145,10 +157,7 @@ async fn a_log_is_withheld_once_the_command_with_its_secrets_is_gone() {
     }
     drop(builds);
     node.stop();
-    for name in ["builds", "invocations"] {
-        drop(fs::remove_dir_all(new.path().join(name)));
-        fs::rename(old.path().join(name), new.path().join(name)).unwrap();
-    }
+    move_builds(old.path(), new.path());
     let _node = start_cache(new.path(), &settings);
     for (name, expected) in cases {
         let path = format!("/build/{name}/console.log");
@@ -176,36 +185,81 @@ async fn a_log_is_withheld_while_a_node_is_down_that_may_know_its_secrets() {
 }
 
 #[tokio::test]
-async fn only_what_a_hit_has_printed_is_withheld_if_its_command_is_gone() {
+async fn all_that_a_hit_has_printed_is_masked_if_its_command_is_gone() {
     let (directory, pages) = (tempfile::tempdir().unwrap(), free_address());
     let (node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
-    let (client, log) = (node.client().await, "got hunter2\n");
+    let (client, log) = (node.client().await, "ERROR: /a/BUILD:1:1: b\ngot hunter2");
     let job = Job::new(&["test"]).variable("DB_PASSWORD", "hunter2");
     let stdout_digest = client.put([log.into()]).await.pop();
     let result = ActionResult { stdout_digest, ..Default::default() };
     client.put_result(&job.digest(), result, &build_metadata("old", "//:test", "TestRunner")).await;
-    let console = format!("INFO: From Testing //:test:\n{log}INFO: Found 1 target...\ngot more\n");
-    let file = format!("/file/{}/{}?name=test.log", digest(log.as_bytes()).hash, log.len());
-    for (id, option) in [("all", "--test_output=all"), ("streamed", "--test_output=streamed")] {
-        let from = build_metadata(id, "//:test", "TestRunner");
-        client.get_result(&job.digest(), &from).await.unwrap();
-        let (stream, mut events) = (build(id), events(0, &[option.to_owned()], &console));
-        // Only the console has the text, as after a success.
-        events.drain(4..6);
-        events.insert(events.len() - 1, passed_test(log));
-        builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
-        let mut paths = ["/console.log", "/target?label=//:test", &format!("{file}&label=//:test")]
-            .map(str::to_owned)
-            .to_vec();
-        paths.extend((0..38).map(|offset| format!("/console?offset={offset}")));
-        for path in paths {
-            let (_, body) = page(&pages, &format!("/build/{id}{path}")).await;
-            assert!(body.contains("withheld") && !body.contains("ter2"), "{id}{path}: {body}");
-        }
-        let (_, found) = page(&pages, &format!("/build/{id}/console?search=got")).await;
-        assert!(!found.contains("hunter2") && found.contains("got more") == (id == "all"));
+    client
+        .get_result(&job.digest(), &build_metadata("hit", "//:test", "TestRunner"))
+        .await
+        .unwrap();
+    let options = ["--test_output=all".to_owned()];
+    let (stream, mut events) = (build("hit"), events(0, &options, &format!("{log}\rgot more\n")));
+    // Only the console has the text, as after a success.
+    events.drain(4..6);
+    events.insert(events.len() - 1, passed_test(log));
+    builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+    let mut paths = vec![
+        ("/console.log".to_owned(), "got more"),
+        ("/console?search=got".to_owned(), "got more"),
+    ];
+    paths.extend((0..35).map(|offset| (format!("/console?offset={offset}"), "got more")));
+    let file = format!("/file/{}/{}?name=test.log&", digest(log.as_bytes()).hash, log.len());
+    paths.extend(["/target?", &file].map(|path| (format!("{path}label=//:test"), "withheld")));
+    for (path, expected) in paths {
+        let (_, body) = page(&pages, &format!("/build/hit{path}")).await;
+        assert!(body.contains(expected) && !body.contains("ter2"), "{path}: {body}");
     }
-    assert_contains(&builds.console("all").await, &["From Testing", "withheld", "got more"]);
+}
+
+#[tokio::test]
+async fn a_console_outlasts_the_cas_unless_it_quotes_an_action_with_an_undeclared_credential() {
+    let [old, new] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let pages = free_address();
+    let settings = [("METRICS__LISTEN", &*pages)];
+    start_cache(new.path(), &settings).0.stop();
+    let (node, builds) = start_cache(old.path(), &settings);
+    let client = node.client().await;
+    let cases = [
+        ("DB_PASSWORD", "--jobs=2", "withheld"),
+        ("NPM_TOKEN", "--action_env=NPM_TOKEN=hunter2", "got <redacted>"),
+        ("COLOR", "--jobs=2", "got hunter2"),
+    ];
+    for (name, option, _) in cases {
+        let (stream, events) = (build(name), events(0, &[option.to_owned()], "got hunter2\n"));
+        builds.send((1..).zip(events).map(|(at, event)| stream.request(at, event))).await.unwrap();
+        let job = Job::new(&["make"]).variable(name, "hunter2");
+        client.put(job.blobs()).await;
+        let stdout_digest = client.put(["got hunter2\n".into()]).await.pop();
+        // With a run time, the page of executions lists it.
+        let time = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+        let execution_metadata = Some(ExecutedActionMetadata {
+            execution_start_timestamp: time(1),
+            execution_completed_timestamp: time(2),
+            ..Default::default()
+        });
+        let result = ActionResult { stdout_digest, execution_metadata, ..Default::default() };
+        client.put_result(&job.digest(), result, &build_metadata(name, "//:a", "Genrule")).await;
+    }
+    for name in ["NPM_TOKEN", "COLOR"] {
+        let path = format!("/build/{name}/executions?format=json");
+        let is_marked =
+            async || page(&pages, &path).await.1.replace(' ', "").contains("harmless\":true");
+        ringforge_tests::eventually(&path, is_marked).await;
+    }
+    drop((builds, client));
+    node.stop();
+    move_builds(old.path(), new.path());
+    let _node = start_cache(new.path(), &settings);
+    for (name, _, expected) in cases {
+        let path = format!("/build/{name}/console.log");
+        ringforge_tests::eventually(&path, async || page(&pages, &path).await.0 == 200).await;
+        assert_contains(&page(&pages, &path).await.1, &[expected]);
+    }
 }
 
 #[tokio::test]

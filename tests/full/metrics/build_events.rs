@@ -134,7 +134,10 @@ pub(crate) fn details(text: &str) -> [Event; 3] {
     [
         event(Some(pattern), Payload::BuildMetadata(bep::BuildMetadata { metadata })),
         event(None, Payload::OptionsParsed(options)),
-        event(None, Payload::BuildMetrics(bep::BuildMetrics { action_summary })),
+        event(
+            None,
+            Payload::BuildMetrics(bep::BuildMetrics { action_summary, ..Default::default() }),
+        ),
     ]
 }
 

@@ -29,6 +29,10 @@ impl Dispatcher {
             for name in group.offer.pools() {
                 let pool = pools.entry(name).or_default();
                 (pool.nodes, pool.slots) = (pool.nodes + group.active, pool.slots + group.slots);
+                let of_all = |of_one: u64| of_one.saturating_mul(group.active.into());
+                let capacity = group.offer.capacity();
+                pool.cpu_millis = pool.cpu_millis.saturating_add(of_all(capacity.cpu_millis));
+                pool.memory_bytes = pool.memory_bytes.saturating_add(of_all(capacity.memory_bytes));
             }
         }
         for job in self.jobs.iter() {

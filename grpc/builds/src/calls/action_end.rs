@@ -1,7 +1,7 @@
 //! What the history of builds records when an action ends.
 
 use base::{
-    clock::unix_ms,
+    clock::{millis, unix_ms},
     digest::{Digest, digest_from_proto},
     reapi::stages::{Timestamps, usage_from_metadata},
 };
@@ -35,11 +35,14 @@ pub struct ActionEnd {
     pub has_printed: bool,
     /// See `BuildAction.output_hashes`.
     pub output_hashes: Vec<u64>,
-    /// Whether this cluster executed it. Only then can the next three be trusted.
+    /// Whether this cluster executed it. Only then can the next five be trusted.
     pub is_remote: bool,
     pub worker: String,
     pub queue_time: Duration,
     pub cpu_microseconds: u64,
+    /// What it has declared, or else used. Thousandths of a CPU; a use of at most one counts as 0.
+    pub cpu_millis: u64,
+    pub memory_bytes: u64,
     /// In milliseconds since 1970.
     pub ended_ms: i64,
 }
@@ -67,6 +70,8 @@ impl ActionEnd {
         let outputs = files.chain(trees).take(OUTPUT_HASHES_MAX);
         let outputs = outputs.filter_map(|one| digest_from_proto(action.function(), one.as_ref()));
         let outputs = outputs.filter(|output| !output.is_empty());
+        let cpu_microseconds = usage.user_microseconds.saturating_add(usage.system_microseconds);
+        let cpu_millis = cpu_microseconds / millis(run_time).max(1);
         Self {
             action,
             is_refused: false,
@@ -81,7 +86,9 @@ impl ActionEnd {
             is_remote: false,
             worker: metadata.map(|metadata| metadata.worker.clone()).unwrap_or_default(),
             queue_time,
-            cpu_microseconds: usage.user_microseconds.saturating_add(usage.system_microseconds),
+            cpu_microseconds,
+            cpu_millis: if cpu_millis > 1000 { cpu_millis } else { 0 },
+            memory_bytes: usage.memory_bytes_max,
             exit_code: result.exit_code,
             error: String::new(),
             ended_ms: unix_ms(SystemTime::now()),

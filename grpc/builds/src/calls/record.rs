@@ -5,7 +5,7 @@ use crate::calls::{
     metadata::{BuildMetadata, clean_text},
 };
 use base::{clock::millis, digest::Digest};
-use foldhash::{HashMap, quality::RandomState};
+use foldhash::{HashMap, HashSet, quality::RandomState};
 use proto::node::{
     BuildAction, BuildSummary, FailedDownload, PoolUsage, RefusedCalls, StoredBuild, StoredTarget,
     build_action::Lookup,
@@ -47,6 +47,8 @@ pub(crate) struct BuildRecord {
     memory_bytes: usize,
     /// Actions for which a client waits.
     pub in_progress: usize,
+    /// Actions that have printed, until the recorder takes them.
+    pub printed: Vec<Digest>,
 }
 
 impl From<StoredBuild> for BuildRecord {
@@ -81,6 +83,9 @@ pub(crate) fn add_usage(pools: &mut Vec<PoolUsage>, usage: &PoolUsage) {
     known.executions += usage.executions;
     known.queue_ms = known.queue_ms.saturating_add(usage.queue_ms);
     known.cpu_microseconds = known.cpu_microseconds.saturating_add(usage.cpu_microseconds);
+    known.run_ms = known.run_ms.saturating_add(usage.run_ms);
+    known.needed_cpu_ms = known.needed_cpu_ms.saturating_add(usage.needed_cpu_ms);
+    known.needed_mebibyte_ms = known.needed_mebibyte_ms.saturating_add(usage.needed_mebibyte_ms);
 }
 
 /// Sets the times of a run. Returns the usage of a remote execution that was not counted before: a
@@ -100,7 +105,15 @@ fn add_run(action: &mut BuildAction, end: &ActionEnd) -> Option<PoolUsage> {
     action.queue_ms = millis(end.queue_time);
     action.cpu_microseconds = end.cpu_microseconds;
     let (pool, queue_ms) = (action.pool.clone(), action.queue_ms);
-    Some(PoolUsage { pool, executions: 1, cpu_microseconds: end.cpu_microseconds, queue_ms })
+    Some(PoolUsage {
+        pool,
+        executions: 1,
+        cpu_microseconds: end.cpu_microseconds,
+        queue_ms,
+        run_ms: action.run_ms,
+        needed_cpu_ms: action.run_ms.saturating_mul(end.cpu_millis) / 1000,
+        needed_mebibyte_ms: action.run_ms.saturating_mul(end.memory_bytes >> 20),
+    })
 }
 
 impl BuildRecord {
@@ -157,12 +170,22 @@ impl BuildRecord {
         if metadata.has_action
             && let Some(action) = self.action_mut(place, digest)
         {
-            action.has_printed |= counts.has_printed;
+            let is_new = counts.has_printed && !std::mem::replace(&mut action.has_printed, true);
             if action.lookup() == Lookup::Unknown {
                 action.set_lookup(if *is_hit { Lookup::Hit } else { Lookup::Miss });
                 action.looked_up_ms = ended_ms;
             }
+            self.printed.extend(is_new.then_some(*digest));
         }
+    }
+
+    /// Sets `is_output_harmless` of these actions.
+    pub(crate) fn mark_harmless(&mut self, actions: &[Digest]) {
+        let hashes: HashSet<&[u8]> = actions.iter().map(|action| &action.hash()[..]).collect();
+        for action in self.stored.targets.iter_mut().flat_map(|target| &mut target.actions) {
+            action.is_output_harmless |= action.has_printed && hashes.contains(&*action.hash);
+        }
+        self.summary_mut().revision += 1;
     }
 
     /// Adds the event of calls.
@@ -218,7 +241,8 @@ impl BuildRecord {
         let bytes_before = variable_bytes(action);
         action.stored |= end.is_stored;
         action.has_secret_variables |= end.has_secret_variables;
-        action.has_printed |= end.has_printed;
+        let has_printed_first =
+            end.has_printed && !std::mem::replace(&mut action.has_printed, true);
         action.saved_ms = action.saved_ms.max(end.saved_ms);
         action.refused = end.is_refused;
         action.exit_code = end.exit_code;
@@ -233,6 +257,7 @@ impl BuildRecord {
         let usage = if has_run { add_run(action, end) } else { None };
         let bytes = variable_bytes(action);
         self.memory_bytes = self.memory_bytes + bytes - bytes_before;
+        self.printed.extend(has_printed_first.then_some(end.action));
         if let Some(usage) = usage {
             add_usage(&mut self.summary_mut().pools, &usage);
         }

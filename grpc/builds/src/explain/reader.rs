@@ -7,7 +7,7 @@ use crate::{
 };
 use base::{
     blob_error::BlobError,
-    digest::Digest,
+    digest::{Digest, digest_from_proto},
     reapi::message::{check_message_size, decode_message},
 };
 use bytes::Bytes;
@@ -17,7 +17,10 @@ use futures_lite::future::block_on;
 use net::auth::Permission;
 use parking_lot::Mutex;
 use prost::{Message, Name};
-use proto::node::{BuildSummary, CallFilter, StoredBuild};
+use proto::{
+    node::{BuildSummary, CallFilter, StoredBuild},
+    reapi::{Action, Command},
+};
 use protocol::reapi::file_digest;
 use reports::secrets::{Secrets, fingerprints::Fingerprints};
 use std::{
@@ -108,7 +111,7 @@ impl Reader {
     }
 
     /// The secret values that these builds have declared.
-    pub(super) fn secrets<'a>(
+    pub(crate) fn secrets<'a>(
         &self,
         instance: &str,
         builds: impl IntoIterator<Item = &'a str>,
@@ -158,6 +161,45 @@ impl Reader {
         }
         let cas = self.cas(instance);
         self.wait_for(async move { cas.read(digest, digest.size()).await.ok() })
+    }
+
+    /// The standard output and standard error of an action's cached result, up to a size.
+    pub(crate) fn read_printed(
+        &self,
+        instance: &str,
+        action: Digest,
+        bytes_max: u64,
+    ) -> Option<[Bytes; 2]> {
+        let cas = self.cas(instance);
+        let find = async move { cas.action_cache().find_record(action).await.ok()? };
+        let result = self.wait_for(find)?.result;
+        let read = |digest: Option<proto::reapi::Digest>, raw: Bytes| {
+            let Some(digest) = digest else { return Some(raw) };
+            let digest = digest_from_proto(action.function(), Some(&digest));
+            self.read_blob(instance, digest.filter(|digest| digest.size() <= bytes_max)?)
+        };
+        Some([
+            read(result.stdout_digest, result.stdout_raw)?,
+            read(result.stderr_digest, result.stderr_raw)?,
+        ])
+    }
+
+    /// Passes the command of each action to `visit` with the action's index, if it can be read.
+    pub(crate) fn read_commands(
+        &self,
+        instance: &str,
+        actions: &[Digest],
+        mut visit: impl FnMut(usize, &Command),
+    ) {
+        let mut found = Vec::new();
+        self.read(instance, actions.as_chunks().0, |at, [action]: [Option<&Action>; 1]| {
+            let command = action.and_then(|action| action.command_digest.as_ref());
+            found.extend(digest_from_proto(actions[at].function(), command).map(|it| ([it], at)));
+        });
+        let (commands, places): (Vec<_>, Vec<usize>) = found.into_iter().unzip();
+        self.read(instance, &commands, |at, [command]: [Option<&Command>; 1]| {
+            command.inspect(|command| visit(places[at], command));
+        });
     }
 
     fn cas(&self, instance: &str) -> Cas {

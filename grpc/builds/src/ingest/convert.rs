@@ -1,5 +1,6 @@
 //! Turns Bazel's events into stored events. Only the fields that are named here reach the disk.
 
+use super::progress_order::ProgressOrder;
 use crate::ingest::{
     ci::details_from_environment,
     command_line::{
@@ -54,6 +55,7 @@ pub(super) struct StreamFacts {
     arguments: Option<Vec<String>>,
     /// The stored options, until the Starlark flags are known.
     options: Option<OptionList>,
+    progress: ProgressOrder,
     /// Of stderr and stdout.
     consoles: [ConsoleState; 2],
     /// Hashes of the messages so far. Each target repeats that of its failed dependency.
@@ -78,8 +80,10 @@ pub(super) struct Converted<'a> {
 
 /// The rest of the console log, when a stream has ended.
 pub(super) fn finish(facts: &mut StreamFacts) -> Vec<StoredEvent> {
-    let rests = facts.consoles.each_mut().map(|console| std::mem::take(&mut console.held_back));
+    let waiting = facts.progress.finish();
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
+    out.add_progress(&waiting);
+    let rests = out.facts.consoles.each_mut().map(|console| std::mem::take(&mut console.held_back));
     out.add_redacted_console(rests.concat());
     out.events
 }
@@ -98,10 +102,11 @@ pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Conver
         out.add(Content::Patterns(out.option_list(&pattern.pattern)));
     }
     match (event.payload, id) {
-        (Some(Payload::Progress(progress)), _) => {
-            out.add_console(0, &progress.stderr);
-            out.add_console(1, &progress.stdout);
+        (Some(Payload::Progress(progress)), Some(Id::Progress(id))) => {
+            let ready = out.facts.progress.add(id.opaque_count, progress);
+            out.add_progress(&ready);
         }
+        (Some(Payload::Progress(progress)), _) => out.add_progress(&[progress]),
         (Some(Payload::Aborted(aborted)), Some(id)) => out.add_aborted(&aborted, &id),
         (Some(Payload::Configured(configured)), Some(Id::TargetConfigured(id))) => {
             let kind = detail(configured.target_kind.trim_end_matches(" rule"));
@@ -240,6 +245,13 @@ impl Converted<'_> {
                 let counts =
                     runners.iter().map(|one| (&*one.name, one.count.unsigned_abs().into()));
                 self.add_runners(counts);
+                let packages = metrics.package_metrics.unwrap_or_default().packages_loaded;
+                let targets = metrics.target_metrics.unwrap_or_default().targets_configured;
+                self.add_details(InvocationDetails {
+                    loaded_packages: packages.unsigned_abs(),
+                    configured_targets: targets.unsigned_abs(),
+                    ..Default::default()
+                });
             }
             Payload::BuildToolLogs(logs) => self.add_tool_logs(&logs.log),
             _ => {}
@@ -314,6 +326,13 @@ impl Converted<'_> {
         let counts = counts.filter(|(name, _)| *name != "total").take(RUNNERS_MAX);
         let runners = counts.map(|(name, count)| RunnerCount { name: shorten(name, 40), count });
         self.add_details(InvocationDetails { runners: runners.collect(), ..Default::default() });
+    }
+
+    fn add_progress(&mut self, events: &[bep::Progress]) {
+        for progress in events {
+            self.add_console(0, &progress.stderr);
+            self.add_console(1, &progress.stdout);
+        }
     }
 
     fn add_console(&mut self, stream: usize, text: &str) {

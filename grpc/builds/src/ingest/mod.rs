@@ -11,6 +11,7 @@ mod command_line;
 mod console_facts;
 mod convert;
 pub(crate) mod fields;
+mod progress_order;
 mod resumed;
 
 use crate::{

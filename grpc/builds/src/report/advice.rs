@@ -5,7 +5,7 @@ use crate::{report::MaskedBuild, test_cases::parse_test_cases};
 use base::text::{format_count, format_duration, shell_word, url_encode};
 use proto::node::{
     Advice, BuildExplanation, BuildReport, ExplainBuildRequest, GetInvocationRequest,
-    InvocationDetails, MissCause, TimeEvidence, TimeShares, advice::Kind,
+    InvocationDetails, MissCause, PoolSummary, PoolUsage, TimeEvidence, TimeShares, advice::Kind,
     miss_cause::Kind as CauseKind,
 };
 use reports::{
@@ -26,6 +26,8 @@ const UPLOAD_ROUND_TRIPS_MAX: u64 = 4;
 const ROUND_TRIP_MS_MIN: u64 = 5;
 /// Each worker is cold for its first compilation.
 const COMPILATIONS_MIN: u64 = 8;
+/// Several times the configured targets that a package has on average.
+const PACKAGE_TARGETS_MAX: u64 = 200;
 /// Bazel's limit.
 const SHARDS_MAX: usize = 50;
 /// The parts of the build's page that have the evidence.
@@ -41,6 +43,8 @@ struct Facts {
     evidence: TimeEvidence,
     /// Of the smallest pool that the build has used, now; 0 if that is not known.
     slots: u64,
+    /// How many of the build's actions fit into those at a time, by their CPUs and memory.
+    fitting: u64,
     /// The mean time of an execution's uploads; `None` without a record of the calls.
     upload_ms: Option<u64>,
     /// The build's executions; 0 without a record of the calls.
@@ -110,8 +114,13 @@ impl MaskedBuild {
             let queue =
                 timeout(LOOKUP_TIME_MAX, farm.queue_summary()).await.ok().and_then(Result::ok);
             let pools = queue.iter().flat_map(|queue| &queue.pools);
-            let pools = pools.filter(|pool| used.iter().any(|used| used.pool == pool.name));
-            facts.slots = pools.map(|pool| pool.slots).min().unwrap_or(0);
+            let pools = pools.filter_map(|pool| {
+                Some((
+                    count_fitting(pool, used.iter().find(|it| it.pool == pool.name)?),
+                    pool.slots,
+                ))
+            });
+            (facts.fitting, facts.slots) = pools.min().unwrap_or_default();
             // A project that turns them off has its reason.
             let is_named = self.invocation.options.iter().any(|it| it.contains(&WORKERS_FLAG[2..]));
             facts.lacks_workers = farm.load().borrow().has_persistent_workers
@@ -123,7 +132,7 @@ impl MaskedBuild {
 
     async fn shard_advice(&self, facts: &Facts) -> Option<Advice> {
         let label = facts.evidence.lone_action.strip_prefix("Testing ")?;
-        let width = facts.slots.min(concurrent_tests_max(&self.invocation.options));
+        let width = facts.fitting.min(concurrent_tests_max(&self.invocation.options));
         let (name, target) = (Some(self.name.clone()), label.to_owned());
         let request = GetInvocationRequest { name, target, ..GetInvocationRequest::default() };
         let test = self.builds.invocation(request).await.ok()?.targets.pop()?;
@@ -200,6 +209,16 @@ fn avoidable_cause(explained: &BuildExplanation) -> Option<(&MissCause, u64)> {
     Some((cause, own.min(misses(cause))))
 }
 
+/// How many actions with a build's average needs a pool runs at a time.
+fn count_fitting(pool: &PoolSummary, used: &PoolUsage) -> u64 {
+    let fit = |capacity: u64, needed: u64| {
+        capacity.saturating_mul(used.run_ms).checked_div(needed).filter(|_| capacity > 0)
+    };
+    let by_cpus = fit(pool.cpu_millis, used.needed_cpu_ms.saturating_mul(1000));
+    let by_memory = fit(pool.memory_bytes >> 20, used.needed_mebibyte_ms);
+    by_cpus.into_iter().chain(by_memory).fold(pool.slots, |least, count| least.min(count.max(1)))
+}
+
 /// How many shards Bazel's options let run concurrently.
 fn concurrent_tests_max(options: &[String]) -> u64 {
     let value = |flag: &str| crate::events::last_value(options, flag);
@@ -235,7 +254,7 @@ impl Facts {
         all.into_iter().flatten().collect()
     }
 
-    /// What the actions could save if only their dependencies and so many slots limited them.
+    /// What the actions could save if only their dependencies limited them, and so many ran at a time.
     fn saved_ms_max(&self, slots: u64) -> u64 {
         let TimeEvidence { busy_ms, chain_ms, remote_run_ms, .. } = self.evidence;
         remote_run_ms.checked_div(slots).map_or(0, |ms| busy_ms.saturating_sub(chain_ms.max(ms)))
@@ -278,14 +297,16 @@ impl Facts {
         );
         let texts =
             ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
-        (!discarded_analysis.is_empty())
+        // Packages that are new to the server would have been analyzed anyway.
+        let new_targets = self.details.loaded_packages.saturating_mul(PACKAGE_TARGETS_MAX);
+        (!discarded_analysis.is_empty() && new_targets <= self.details.configured_targets)
             .then(|| advice(Kind::DiscardedAnalysis, analysis_ms, texts))
     }
 
     fn jobs(&self) -> Option<Advice> {
         let TimeEvidence { job_limit_ms, concurrent_actions, remote_run_ms, .. } = self.evidence;
         let are_remote = 2 * remote_run_ms > job_limit_ms.saturating_mul(concurrent_actions);
-        (are_remote && concurrent_actions < self.slots).then_some(())?;
+        (are_remote && concurrent_actions < self.fitting).then_some(())?;
         let text = format!(
             "For {}, Bazel ran only {concurrent_actions} at a time, and none waited for a slot. \
              There are now {} slots.",
@@ -294,7 +315,7 @@ impl Facts {
         );
         let line = format!("build --jobs={}", JOBS.max(self.slots));
         let texts = ["Run more jobs", &text, &line, TIMELINE];
-        Some(advice(Kind::Jobs, job_limit_ms.min(self.saved_ms_max(self.slots)), texts))
+        Some(advice(Kind::Jobs, job_limit_ms.min(self.saved_ms_max(self.fitting)), texts))
     }
 
     fn more_slots(&self) -> Option<Advice> {
@@ -302,9 +323,14 @@ impl Facts {
         let remote = if self.executions == 0 { u64::MAX } else { self.executions };
         let wanted = self.evidence.concurrent_actions.min(remote);
         // An operator adds a few machines, and not as many as Bazel has jobs.
-        let grown = if self.slots == 0 { wanted } else { wanted.min(2 * self.slots) };
+        let grown = if self.slots == 0 { wanted } else { wanted.min(2 * self.fitting) };
         let farm = match self.slots {
             0 => String::new(),
+            slots if self.fitting < slots.min(wanted) => format!(
+                ", and the farm now has CPUs and memory for {}. The saving is for {}",
+                format_count(self.fitting),
+                format_count(grown)
+            ),
             slots if slots < wanted => format!(
                 ", and the farm now has {}. The saving is for {}",
                 format_count(slots),
@@ -332,7 +358,7 @@ impl Facts {
             Some(self.evidence.round_trip_ms).filter(|ms| *ms >= ROUND_TRIP_MS_MIN)?;
         // With busy slots, a slow lookup may come from a lack of CPUs, and not from the distance.
         let TimeEvidence { remote_run_ms, busy_ms, .. } = self.evidence;
-        (2 * remote_run_ms < self.slots.saturating_mul(busy_ms)).then_some(())?;
+        (2 * remote_run_ms < self.fitting.saturating_mul(busy_ms)).then_some(())?;
         self.upload_ms.filter(|ms| *ms <= UPLOAD_ROUND_TRIPS_MAX * round_trip_ms)?;
         let text = format!(
             "The build waited {} because Bazel uploads the inputs of only one action for each of \
@@ -340,7 +366,7 @@ impl Facts {
             time(self.evidence.throttle_ms)
         );
         let line = "build --noexperimental_throttle_remote_action_building";
-        let saved_ms = self.evidence.throttle_ms.min(self.saved_ms_max(self.slots));
+        let saved_ms = self.evidence.throttle_ms.min(self.saved_ms_max(self.fitting));
         Some(advice(Kind::Throttle, saved_ms, ["Lift Bazel's upload limit", &text, line, TIMELINE]))
     }
 
@@ -376,7 +402,7 @@ mod tests {
             ..TimeEvidence::default()
         };
         let shares = TimeShares { analysis_ms: 5000, execution_ms: 100_000, ..Default::default() };
-        Facts { evidence, shares, slots: 10, upload_ms: Some(120), ..Facts::default() }
+        Facts { evidence, shares, slots: 10, fitting: 10, upload_ms: Some(120), ..Facts::default() }
     }
 
     #[test]
@@ -385,17 +411,23 @@ mod tests {
             (facts.evidence.job_limit_ms, facts.evidence.concurrent_actions) = (90_000, 2);
         }
         type Change<'a> = &'a dyn Fn(&mut Facts);
-        let rows: [(Change<'_>, _); 14] = [
+        let rows: [(Change<'_>, _); 17] = [
             (&|_| {}, None),
             (&|it| it.details.restart_reason = "no_daemon".into(), Some((Kind::ColdBazel, 5))),
             (&|it| it.details.discarded_analysis = "a".into(), Some((Kind::DiscardedAnalysis, 5))),
             (&limit_jobs, Some((Kind::Jobs, 80))),
-            (&|it| (limit_jobs(it), it.slots = 2).1, None),
+            (&|it| (limit_jobs(it), it.fitting = 2).1, None),
+            (&|it| (limit_jobs(it), it.fitting = 4).1, Some((Kind::Jobs, 50))),
+            (&|it| (it.shares.queue_ms, it.fitting) = (95_000, 2), Some((Kind::Slots, 50))),
+            (
+                &|it| (it.details.discarded_analysis, it.details.loaded_packages) = ("a".into(), 9),
+                None,
+            ),
             (&|it| (limit_jobs(it), it.evidence.remote_run_ms = 0).1, None),
             (&|it| it.shares.queue_ms = 95_000, Some((Kind::Slots, 90))),
             (&|it| it.evidence.throttle_ms = 90_000, Some((Kind::Throttle, 80))),
-            (&|it| (it.evidence.throttle_ms, it.slots) = (90_000, 2), None),
-            (&|it| (it.evidence.throttle_ms, it.slots) = (90_000, 3), None),
+            (&|it| (it.evidence.throttle_ms, it.fitting) = (90_000, 2), None),
+            (&|it| (it.evidence.throttle_ms, it.fitting) = (90_000, 3), None),
             (&|it| (it.evidence.throttle_ms, it.upload_ms) = (90_000, Some(800)), None),
             (&|it| (it.evidence.throttle_ms, it.evidence.round_trip_ms) = (90_000, 1), None),
             (&|it| it.evidence.jvm_compilations = 100, None),
@@ -415,11 +447,27 @@ mod tests {
 
     #[test]
     fn executors_count_as_twice_the_slots_and_so_rank_below_workers() {
-        let mut facts = Facts { slots: 2, lacks_workers: true, ..facts() };
+        let mut facts = Facts { slots: 2, fitting: 2, lacks_workers: true, ..facts() };
         (facts.shares.queue_ms, facts.shares.execution_ms) = (95_000, 5000);
         facts.evidence.jvm_compilations = 100;
         let found = Vec::from_iter(facts.advice().iter().map(|it| (it.kind(), it.saved_ms / 1000)));
         assert_eq!(found, [(Kind::Slots, 50), (Kind::Workers, 70)]);
+    }
+
+    #[test]
+    fn fewer_actions_fit_than_there_are_slots_if_they_need_more() {
+        let pool = PoolSummary {
+            slots: 16,
+            cpu_millis: 16_000,
+            memory_bytes: 32 << 30,
+            ..Default::default()
+        };
+        for (cpus, mebibytes, expected) in [(0, 0, 16), (4, 100, 4), (0, 4096, 8), (32, 0, 1)] {
+            let (needed_cpu_ms, needed_mebibyte_ms) = (cpus * 10, mebibytes * 10);
+            let used =
+                PoolUsage { run_ms: 10, needed_cpu_ms, needed_mebibyte_ms, ..Default::default() };
+            assert_eq!(count_fitting(&pool, &used), expected, "{cpus} {mebibytes}");
+        }
     }
 
     #[test]

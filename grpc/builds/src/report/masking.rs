@@ -3,7 +3,7 @@
 
 use crate::{
     Builds,
-    action_secrets::{ActionSecrets, ShownActions},
+    action_secrets::{ActionSecrets, ShownActions, test_key},
     blocking::run_blocking,
     events::last_value,
 };
@@ -13,14 +13,15 @@ use cache::Access;
 use net::auth::Permission;
 use proto::node::{
     CallFilter, ConsoleChunk, GetInvocationRequest, Invocation, InvocationFile, InvocationName,
-    ReadConsoleRequest, ReadKeptFileRequest, invocation_summary::Status as BuildStatus,
+    InvocationTarget, ReadConsoleRequest, ReadKeptFileRequest,
+    invocation_summary::Status as BuildStatus,
 };
 use protocol::{error_status::stopping_status, reapi::file_digest};
 use reports::{
-    secrets::{PIECE_BYTES_MAX, Secrets, quoted_output},
-    summaries::source,
+    secrets::{PIECE_BYTES_MAX, Secrets},
+    summaries::{details, source},
 };
-use std::ops::Range;
+use std::collections::HashSet;
 use tokio::sync::{OnceCell, Semaphore};
 use tonic::Status;
 
@@ -28,6 +29,9 @@ use tonic::Status;
 pub const FILE_BYTES_MAX: u64 = 32 << 20;
 /// How much the end of a log may be shortened, so that it begins with a whole line.
 const LINE_BYTES_MAX: usize = 1024;
+/// The tests of a build are listed in pages, of which this many are read.
+const TEST_PAGES_MAX: u32 = 50;
+const TEST_PAGE_LENGTH: u32 = 1000;
 
 /// Limits the files that all callers have in memory.
 static FILES_IN_MEMORY: Semaphore = Semaphore::const_new(2);
@@ -75,6 +79,10 @@ impl MaskedBuild {
         &self.action_secrets().await.secrets
     }
 
+    pub async fn secrets_of_console(&self) -> &Secrets {
+        &self.action_secrets().await.of_console
+    }
+
     /// Whether the logs in the CAS are withheld, because the command of a passed test is not known.
     pub async fn withholds_passed_tests(&self) -> bool {
         self.action_secrets().await.lacks_passed_test
@@ -82,39 +90,56 @@ impl MaskedBuild {
 
     async fn action_secrets(&self) -> &ActionSecrets {
         let read = async || {
-            let shown = self.shown_actions();
+            let shown = self.shown_actions().await;
             let (instance, id) = (self.name.instance_name(), &self.name.id);
-            let mut found = self.builds.context.secrets_of_actions(instance, id, shown).await;
-            found.lacks_passed_test |= !found.has_target && self.may_be_cached_test().await;
-            found
+            self.builds.context.secrets_of_actions(instance, id, shown).await
         };
         self.secrets_of_actions.get_or_init(read).await
     }
 
-    /// A target that is no such test and has no calls has run only on the client.
-    async fn may_be_cached_test(&self) -> bool {
-        let (name, target) = (Some(self.name.clone()), self.target.clone());
-        let request = GetInvocationRequest { name, target, ..GetInvocationRequest::default() };
-        let found = self.builds.invocation(request).await;
-        found.map_or(true, |found| found.targets.iter().any(|target| target.is_cached))
-    }
-
-    fn test_output(&self) -> Option<&str> {
-        last_value(&self.invocation.options, "--test_output=")
-    }
-
-    fn shown_actions(&self) -> ShownActions {
-        let Invocation { summary, are_options_cut, .. } = &self.invocation;
+    async fn shown_actions(&self) -> ShownActions {
+        let Invocation { summary, options, are_options_cut, .. } = &self.invocation;
         let summary = summary.clone().unwrap_or_default();
-        let has_all_logs =
-            *are_options_cut || matches!(self.test_output(), Some("all" | "streamed"));
+        let test_output = last_value(options, "--test_output=");
+        let has_all_logs = *are_options_cut || matches!(test_output, Some("all" | "streamed"));
         let (search, before_ms) = (source(&summary).caller.clone(), summary.arrived_ms);
         ShownActions {
             target: self.target.clone(),
             has_failures: summary.status() != BuildStatus::Succeeded || summary.flaky_tests > 0,
-            passed_tests: has_all_logs.then_some(summary.passed_tests),
+            lookups: (!details(&summary).runners.is_empty())
+                .then_some([summary.cache_hits, summary.cache_misses]),
+            has_all_logs,
+            cached_tests: match has_all_logs {
+                true => self.find_cached_tests("").await,
+                false if self.target.is_empty() => Some(HashSet::new()),
+                false => self.find_cached_tests(&self.target).await,
+            },
             earlier: CallFilter { search, before_ms, ..CallFilter::default() },
         }
+    }
+
+    /// The tests whose logs a cache has supplied. `target` is empty for all.
+    async fn find_cached_tests(&self, target: &str) -> Option<HashSet<String>> {
+        let mut cached = HashSet::new();
+        for page in 0..TEST_PAGES_MAX {
+            let request = GetInvocationRequest {
+                name: Some(self.name.clone()),
+                target: target.to_owned(),
+                only_tests: true,
+                target_offset: page * TEST_PAGE_LENGTH,
+                target_count: TEST_PAGE_LENGTH,
+                ..GetInvocationRequest::default()
+            };
+            let tests = self.builds.invocation(request).await.ok()?.targets;
+            let has_cached_log = |test: &&InvocationTarget| {
+                test.is_cached || test.attempts.iter().any(|it| it.is_cached)
+            };
+            cached.extend(tests.iter().filter(has_cached_log).map(|test| test_key(&test.label)));
+            if tests.len() < TEST_PAGE_LENGTH as usize {
+                return Some(cached);
+            }
+        }
+        None
     }
 
     /// Those that the events declare.
@@ -129,52 +154,25 @@ impl MaskedBuild {
         self.mask_console(self.builds.unmasked_console(request).await?).await
     }
 
-    pub async fn mask_console(&self, mut chunk: ConsoleChunk) -> Result<ConsoleChunk, Status> {
+    pub async fn mask_console(&self, chunk: ConsoleChunk) -> Result<ConsoleChunk, Status> {
         let end = chunk.offset + chunk.data.len() as u64;
-        let withheld = self.withheld_ranges(&chunk).await?;
-        if !withheld.is_empty() {
-            chunk.data = quoted_output::withhold(&chunk.data, &withheld).into();
-        }
-        let secrets = self.secrets_of_actions().await.clone();
+        let secrets = self.secrets_of_console().await.clone();
         if secrets.is_empty() || chunk.data.is_empty() {
             return Ok(ConsoleChunk { end, ..chunk });
         }
         // A value may cross either end.
-        let before = self.console_before(chunk.offset, PIECE_BYTES_MAX).await?;
+        let read = async |offset: u64| {
+            let (name, bytes_max) = (Some(self.name.clone()), PIECE_BYTES_MAX as u32);
+            let request = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
+            self.builds.unmasked_console(request).await.map(|chunk| chunk.data)
+        };
+        let start = chunk.offset.min(PIECE_BYTES_MAX as u64) as usize;
+        let mut before = read(chunk.offset - start as u64).await?;
+        before.truncate(start);
         let part = before.len()..before.len() + chunk.data.len();
-        let wider = [before, chunk.data, self.read_console(end, PIECE_BYTES_MAX).await?].concat();
+        let wider = [before, chunk.data, read(end).await?].concat();
         let masked = self.off_thread(move || secrets.mask_part(&wider, part)).await;
         Ok(ConsoleChunk { data: masked.ok_or_else(stopping_status)?.into(), end, ..chunk })
-    }
-
-    /// The parts of an unmasked chunk that may be the output of an action with an unknown command.
-    pub async fn withheld_ranges(&self, chunk: &ConsoleChunk) -> Result<Vec<Range<usize>>, Status> {
-        if chunk.data.is_empty() || !self.action_secrets().await.lacks_quoted {
-            return Ok(Vec::new());
-        }
-        // No line announces a streamed log.
-        if self.test_output() == Some("streamed") {
-            return Ok(Vec::from_iter(Some(0..chunk.data.len())));
-        }
-        let before = self.console_before(chunk.offset, quoted_output::LOOK_BEHIND_BYTES).await?;
-        let (start, is_from_start) = (before.len(), before.len() as u64 == chunk.offset);
-        let log = [before, chunk.data.clone()].concat();
-        let ranges = self.off_thread(move || quoted_output::find(&log, is_from_start)).await;
-        let ranges = ranges.ok_or_else(stopping_status)?.into_iter().filter(|it| it.end > start);
-        Ok(ranges.map(|it| it.start.saturating_sub(start)..it.end - start).collect())
-    }
-
-    async fn console_before(&self, offset: u64, bytes_max: usize) -> Result<Bytes, Status> {
-        let length = offset.min(bytes_max as u64) as usize;
-        let mut before = self.read_console(offset - length as u64, length.max(1)).await?;
-        before.truncate(length);
-        Ok(before)
-    }
-
-    async fn read_console(&self, offset: u64, bytes_max: usize) -> Result<Bytes, Status> {
-        let (name, bytes_max) = (Some(self.name.clone()), bytes_max as u32);
-        let request = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
-        Ok(self.builds.unmasked_console(request).await?.data)
     }
 
     /// Sets the `text` of a file to the end of its content, unless it is set.

@@ -6,13 +6,12 @@ use crate::{
     page::{Page, PageError, PageRequest, PageResult},
     templates::template,
 };
-use builds::report::line_start;
+use builds::report::{MaskedBuild, line_start};
 use futures_util::{StreamExt, stream};
 use proto::node::{ConsoleChunk, ReadConsoleRequest};
 use protocol::error_status::stopping_status;
 use reports::{secrets::Secrets, terminal::without_escapes};
 use serde_json::{Value, json};
-use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
 const PAGE_BYTES: u32 = 256 << 10;
@@ -44,17 +43,14 @@ async fn search(build: &OpenBuild<'_>) -> Result<Value, PageError> {
         return Ok(Value::Null);
     }
     let start: u64 = build.request.number("offset")?.unwrap_or(0);
-    let secrets = build.secrets_of_actions().await;
+    let secrets = build.secrets_of_console().await;
     // A line that `start` cuts may begin within a value. One more byte shows whether it is cut.
     let mut end = if secrets.is_empty() { start } else { start.saturating_sub(1) };
     let mut lines = Vec::new();
     for _ in 0..SEARCHED_PIECES_MAX {
         let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(end), bytes_max };
-        let chunk = build.pages.builds(build.request).unmasked_console(query).await?;
-        let (withheld, mut piece) = (build.withheld_ranges(&chunk).await?, Vec::from(chunk.data));
-        // Blank lines keep the offsets of the others.
-        withheld.into_iter().for_each(|range| piece[range].fill(b'\n'));
+        let piece = build.pages.builds(build.request).unmasked_console(query).await?.data;
         if piece.is_empty() || lines.len() == MATCHES_MAX {
             break;
         }
@@ -97,25 +93,26 @@ fn whole_lines(piece: &[u8]) -> &[u8] {
 
 pub(crate) async fn download(pages: &StatusPages, request: &PageRequest) -> PageResult {
     let build = OpenBuild::open_summary(pages, request).await?;
-    let build = Arc::new(build.masked);
+    let secrets = build.secrets_of_console().await.clone();
+    let MaskedBuild { name, invocation, .. } = build.masked;
     // A running build's log grows. The download ends where the log ended at its start.
-    let size = build.invocation.summary.as_ref().map_or(0, |summary| summary.console_bytes);
+    let size = invocation.summary.unwrap_or_default().console_bytes;
     request.caller.charge_bytes(size)?;
-    let file_name = format!("{}.log", build.name.id);
+    let file_name = format!("{}.log", name.id);
     let service = pages.builds(request);
     let pieces = stream::try_unfold(0, move |offset: u64| {
-        let (name, bytes_max) = (Some(build.name.clone()), DOWNLOAD_PIECE_BYTES);
+        let (name, bytes_max) = (Some(name.clone()), DOWNLOAD_PIECE_BYTES);
         let query = ReadConsoleRequest { name, offset: Some(offset), bytes_max };
         let service = service.clone();
-        let build = build.clone();
+        let secrets = secrets.clone();
         async move {
             if offset >= size {
                 return Ok(None);
             }
-            let mut chunk = service.unmasked_console(query).await?;
-            chunk.data.truncate(whole_lines(&chunk.data).len());
-            let ConsoleChunk { data, end, .. } = build.mask_console(chunk).await?;
-            Ok((end > offset).then_some((data, end)))
+            let data = service.unmasked_console(query).await?.data;
+            let data = data.slice_ref(whole_lines(&data));
+            let next = offset + data.len() as u64;
+            Ok((next > offset).then(|| (secrets.mask_file(data), next)))
         }
     });
     Ok(Page::Download { name: file_name, size: None, content: pieces.boxed() })

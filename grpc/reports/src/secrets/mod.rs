@@ -16,7 +16,6 @@ pub mod console;
 pub mod fingerprints;
 mod free_form;
 pub mod patterns;
-pub mod quoted_output;
 #[cfg(test)]
 mod tests;
 
@@ -47,9 +46,10 @@ const RANDOM_BYTES_MIN: usize = 20;
 /// A longer piece is divided.
 pub const PIECE_BYTES_MAX: usize = 32 << 10;
 /// The size of all pieces. By default, Linux allows no larger environment.
-const BYTES_MAX: usize = 2 << 20;
+pub const BYTES_MAX: usize = 2 << 20;
 /// Replaces a text that can't be masked.
-pub const WITHHELD: &str = "[withheld: the build's secrets are too large, or could not be read]";
+pub const WITHHELD: &str =
+    "[withheld: the secrets to mask here are evicted, unreadable or too large]";
 /// Passwords of local test services. Masking one would garble paths, and so give it away.
 const COMMON_PASSWORDS: [&str; 6] =
     ["postgres", "password", "example", "testing", "default", "docker"];
@@ -154,6 +154,14 @@ impl Secrets {
         });
         let environment_variables = named.cloned().collect();
         self.learn_variables(&Command { environment_variables, ..Command::default() });
+    }
+
+    /// Treats all that an action has printed as secret, because its command is not known. Words
+    /// count by themselves too, because another part of their line may be masked already.
+    pub fn learn_output(&mut self, output: &str) {
+        self.add(output, true);
+        let words = output.split(|letter: char| letter.is_whitespace() || letter == '=');
+        words.filter(|word| has_random_word(word)).for_each(|word| self.add(word, true));
     }
 
     pub fn is_empty(&self) -> bool {

@@ -3,7 +3,7 @@
 use crate::services::{
     ServiceContext, action_cache::inline_outputs, operation_heartbeat::OperationStream,
 };
-use action::{ExecError, ExecuteOutcome, PreparedAction};
+use action::{ExecError, ExecuteOutcome, PreparedAction, resource_limits::ComputeResources};
 use backends::execution_status::exec_status;
 use base::{digest::DigestFunction, tier::results::InlineOutputs};
 use builds::{
@@ -46,6 +46,7 @@ pub(super) struct WaitingBuild {
     output: String,
     is_cacheable: bool,
     has_secret_variables: bool,
+    declared: ComputeResources,
 }
 
 impl WaitingBuild {
@@ -58,13 +59,14 @@ impl WaitingBuild {
             output: String::new(),
             is_cacheable: true,
             has_secret_variables: false,
+            declared: ComputeResources::default(),
         })
     }
 
     pub(super) fn for_action(self, action: &PreparedAction) -> Self {
         self.call.begin_wait(action.digest, action.pool());
         let output = action.requester.target.clone();
-        Self { output, is_cacheable: action.cacheable, ..self }
+        Self { output, is_cacheable: action.cacheable, declared: action.reservation, ..self }
     }
 
     pub(super) fn end_action(self, state: &OperationState) {
@@ -75,7 +77,10 @@ impl WaitingBuild {
         let has_succeeded = outcome.error.is_none() && result.exit_code == 0;
         let is_late_hit = outcome.cached && self.lookup != Some(Lookup::Hit);
         let reused = is_late_hit.then(|| reused_run(result)).flatten();
+        let declared_or = |declared: u64, used: u64| if declared > 0 { declared } else { used };
         self.call.end_action(ActionEnd {
+            cpu_millis: declared_or(self.declared.cpu_millis, end.cpu_millis),
+            memory_bytes: declared_or(self.declared.memory_bytes, end.memory_bytes),
             output: self.output,
             lookup: if is_late_hit { Some(Lookup::Hit) } else { self.lookup },
             saved_ms: reused.map_or(0, |run| (run.saved_microseconds / 1000).max(1)),
