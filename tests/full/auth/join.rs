@@ -214,6 +214,23 @@ fn a_year_of_random_changes() {
 }
 
 #[test]
+fn an_executor_whose_backup_knows_no_running_machine_rejoins_through_a_peer() {
+    require_root!();
+    run(r#"
+        join 3 --role executor <machine
+        join 2 --name n2 <machine; start 2
+        eventually status 2 alice
+        stop 1; eventually admin 2 decommission "$(hostname)"
+        RINGFORGE__CLUSTER__JOIN_TIMEOUT=1s start 3
+        eventually fails 'cluster.peers' status 3 alice
+        stop 3; RINGFORGE__CLUSTER__PEERS=127.0.0.2:7946 start 3
+        eventually status 3 alice
+        stop 3; start 3
+        eventually status 3 alice
+    "#);
+}
+
+#[test]
 fn a_node_renews_its_certificate_even_if_that_has_expired_or_the_first_machine_is_lost() {
     require_root!();
     run(r#"

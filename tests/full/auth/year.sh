@@ -114,7 +114,12 @@ step_restore_backup() {
     pick "${storage[@]}" "${executors[@]}"
     stop "$chosen"
     rm -r "$chosen"; mkdir "$chosen"; cp -a "backup$chosen" "$chosen/ringforge-config"
-    boot "$chosen"
+    # No machine calls an executor, so the guide gives it a peer if its backup knows none that runs.
+    local n peer=127.0.0.${storage[0]}:7946
+    for n in "${storage[@]}"; do
+        if is_storage "$chosen" || grep -qF "127.0.0.$n:" "backup$chosen/tokens.shared"; then peer=''; fi
+    done
+    if [[ $peer ]]; then RINGFORGE__CLUSTER__PEERS=$peer boot "$chosen"; else boot "$chosen"; fi
 }
 
 step_let_months_pass() {

@@ -59,7 +59,8 @@ fn waiting_text(missing: &[&str]) -> String {
     }
     format!(
         "{WAITING} {}, which may have revoked some: start them; for one that will not return, run \
-         `ringforge revoke --machine NAME` on a storage node",
+         `ringforge revoke --machine NAME` on a storage node; if all have moved, add the new \
+         address of one to cluster.peers",
         missing.join(", ")
     )
 }
