@@ -51,8 +51,9 @@ pub(crate) struct ShownActions {
     pub has_all_logs: bool,
     /// The tests among all these that were cached, by their [`test_key`]. `None` if not known.
     pub cached_tests: Option<HashSet<String>>,
-    /// The builds in which a test may have run that Bazel has cached since. `search` is the caller.
-    pub earlier: CallFilter,
+    /// Such a test may have run in this caller's builds before this time.
+    pub caller: String,
+    pub arrived_ms: i64,
 }
 
 /// What masks the output of [`ShownActions`].
@@ -167,12 +168,9 @@ impl Search {
         if self.has_cached_tests() {
             return true;
         }
-        let caller = self.shown.earlier.search.clone();
-        let Ok(mut builds) = self.reader.builds(self.shown.earlier.clone(), EARLIER_BUILDS_MAX)
-        else {
-            return false;
-        };
-        builds.retain(|build| build.summary.caller == caller);
+        let ShownActions { caller, arrived_ms, .. } = &self.shown;
+        let builds =
+            self.reader.builds_of(caller, *arrived_ms, EARLIER_BUILDS_MAX).unwrap_or_default();
         let started = Instant::now();
         for build in &builds {
             if !self.has_cached_tests() && started.elapsed() < EARLIER_TIME_MAX {

@@ -120,7 +120,13 @@ async fn the_log_of_a_test_that_bazel_has_cached_loses_the_values_of_its_earlier
     let stdout_digest = client.put([log.into()]).await.pop();
     let result = ActionResult { stdout_digest, ..Default::default() };
     client.put_result(&job.digest(), result, &build_metadata("ran", "//:test", "TestRunner")).await;
-    builds.send(build("between").requests()).await.unwrap();
+    for id in ["ran", "between"] {
+        builds.send(build(id).requests()).await.unwrap();
+    }
+    // Now only the store has the record.
+    drop((builds, client));
+    node.stop();
+    let (_node, builds) = start_cache(directory.path(), &[("METRICS__LISTEN", &pages)]);
     let id = ids::Id::TestSummary(ids::TestSummaryId { label: "//:test".to_owned() });
     let overall_status = bep::TestStatus::Passed.into();
     let payload = Payload::TestSummary(bep::TestSummary {

@@ -18,13 +18,17 @@ use net::auth::Permission;
 use parking_lot::Mutex;
 use prost::{Message, Name};
 use proto::{
-    node::{BuildSummary, CallFilter, StoredBuild},
+    node::{BuildSummary, CallFilter, InvocationFilter, StoredBuild},
     reapi::{Action, Command},
 };
 use protocol::reapi::file_digest;
-use reports::secrets::{Secrets, fingerprints::Fingerprints};
+use reports::{
+    secrets::{Secrets, fingerprints::Fingerprints},
+    summaries::source,
+};
 use std::{
     cell::Cell,
+    cmp::Reverse,
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
@@ -98,6 +102,35 @@ impl Reader {
         found.retain(|RecordedBuild { summary, .. }| {
             !summary.without_instance && self.builds.viewer.may_see(&summary.instance_name)
         });
+        Ok(found)
+    }
+
+    /// The builds of a caller before a time, the newest first: `count` whose events have tests, and
+    /// as many without events. A search of the calls finds only the latter.
+    pub(crate) fn builds_of(
+        &self,
+        caller: &str,
+        before_ms: i64,
+        count: u32,
+    ) -> Result<Vec<RecordedBuild>, Status> {
+        let (builds, search) = (self.builds.clone(), caller.to_owned());
+        let filter = InvocationFilter {
+            search: search.clone(),
+            before_ms,
+            has_tests: true,
+            ..Default::default()
+        };
+        let find =
+            self.builds.context.run(async move { builds.find_invocations(&filter, count).await });
+        let ids = Vec::from_iter(block_on(find)?.0.iter().map(|it| source(it).id.clone()));
+        let mut found =
+            self.builds(CallFilter { search, before_ms, ..Default::default() }, count)?;
+        if !ids.is_empty() {
+            found.retain(|build| !ids.contains(&build.summary.id));
+            found.extend(self.builds(CallFilter { ids, ..Default::default() }, count)?);
+        }
+        found.retain(|build| build.summary.caller == caller);
+        found.sort_by_key(|build| Reverse(build.summary.started_ms));
         Ok(found)
     }
 

@@ -129,7 +129,7 @@ impl Builds {
     }
 
     /// The newest `count` invocations that match.
-    pub(super) async fn find_invocations(
+    pub(crate) async fn find_invocations(
         &self,
         filter: &InvocationFilter,
         count: u32,

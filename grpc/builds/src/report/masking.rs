@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cache::Access;
 use net::auth::Permission;
 use proto::node::{
-    CallFilter, ConsoleChunk, GetInvocationRequest, Invocation, InvocationFile, InvocationName,
+    ConsoleChunk, GetInvocationRequest, Invocation, InvocationFile, InvocationName,
     InvocationTarget, ReadConsoleRequest, ReadKeptFileRequest,
     invocation_summary::Status as BuildStatus,
 };
@@ -102,7 +102,6 @@ impl MaskedBuild {
         let summary = summary.clone().unwrap_or_default();
         let test_output = last_value(options, "--test_output=");
         let has_all_logs = *are_options_cut || matches!(test_output, Some("all" | "streamed"));
-        let (search, before_ms) = (source(&summary).caller.clone(), summary.arrived_ms);
         ShownActions {
             target: self.target.clone(),
             has_failures: summary.status() != BuildStatus::Succeeded || summary.flaky_tests > 0,
@@ -114,7 +113,8 @@ impl MaskedBuild {
                 false if self.target.is_empty() => Some(HashSet::new()),
                 false => self.find_cached_tests(&self.target).await,
             },
-            earlier: CallFilter { search, before_ms, ..CallFilter::default() },
+            caller: source(&summary).caller.clone(),
+            arrived_ms: summary.arrived_ms,
         }
     }
 
