@@ -265,7 +265,7 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
     let mut text = format!(
         "build {}\n\
          {} at {}, took {took}, last call {ago} ago\n\
-         lookups at the node: hits {} ({}), misses {}, {} uploaded, {} downloaded\n",
+         hits {} ({}), misses {}, {} uploaded, {} downloaded, as counted by the node\n",
         printable(&build.id),
         printable(&build.tool),
         printable(client),

@@ -236,9 +236,9 @@ impl<'a> ProjectFlags<'a> {
         conflicts
     }
 
-    /// The leftover headers that Bazel may send. Those of any `--config` count, because a credential
-    /// helper does not learn a command's flags. A login of 1.1.0 has none, because it leaves the
-    /// project's other services in use.
+    /// The leftover headers that Bazel may send. Those of any `--config` count, because a
+    /// credential helper does not learn a command's flags. A login of 1.1.0 has none, because it
+    /// leaves the project's other services in use.
     pub(super) fn sent_headers(&self) -> Vec<&RcOption> {
         let is_current = |it: &RcOption| self.is_own(it) && !it.config.is_empty();
         if !self.files.options.iter().any(|it| is_current(it) && self.names_node(it)) {
