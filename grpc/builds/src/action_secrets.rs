@@ -1,11 +1,12 @@
 //! Finds the values that rules give to actions, as with `env` and `env_inherit`. No event has
 //! them, so they are read from the commands of the actions whose output a page may show.
 //!
-//! | The command is missing of | Then |
-//! |---|---|
-//! | a failed action with secret variables | all text is withheld |
-//! | a passed test of the chosen target | its logs are withheld |
-//! | an action that the console quotes, unless [harmless](crate::printed_actions) | all its output is masked there; if that is missing too, the console is withheld |
+//! If the command is missing:
+//!
+//! * of a failed action with secret variables, all text is withheld.
+//! * of a passed test of the chosen target, its logs are withheld.
+//! * of an action that the console quotes, all its output is masked there, unless it is
+//!   [harmless](crate::printed_actions). If the output is missing too, the console is withheld.
 
 use crate::{
     BuildContext, Builds, blocking::run_blocking, calls::report::has_failed,

@@ -143,7 +143,8 @@ impl BuildContext {
             self.with_recorder(Recorder::save_due).await;
             if check.as_ref().is_none_or(JoinHandle::is_finished) {
                 let printed = self.with_recorder(Recorder::take_printed).await;
-                check = Some(tokio::spawn(self.clone().check_printed(printed)));
+                let printed = Some(printed).filter(|builds| !builds.is_empty());
+                check = printed.map(|builds| tokio::spawn(self.clone().check_printed(builds)));
             }
         }
     }

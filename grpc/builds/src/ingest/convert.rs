@@ -240,22 +240,23 @@ impl Converted<'_> {
                     ..Default::default()
                 });
             }
-            Payload::BuildMetrics(metrics) => {
-                let runners = metrics.action_summary.unwrap_or_default().runner_count;
-                let counts =
-                    runners.iter().map(|one| (&*one.name, one.count.unsigned_abs().into()));
-                self.add_runners(counts);
-                let packages = metrics.package_metrics.unwrap_or_default().packages_loaded;
-                let targets = metrics.target_metrics.unwrap_or_default().targets_configured;
-                self.add_details(InvocationDetails {
-                    loaded_packages: packages.unsigned_abs(),
-                    configured_targets: targets.unsigned_abs(),
-                    ..Default::default()
-                });
-            }
+            Payload::BuildMetrics(metrics) => self.add_metrics(metrics),
             Payload::BuildToolLogs(logs) => self.add_tool_logs(&logs.log),
             _ => {}
         }
+    }
+
+    fn add_metrics(&mut self, metrics: bep::BuildMetrics) {
+        let runners = metrics.action_summary.unwrap_or_default().runner_count;
+        let counts = runners.iter().map(|one| (&*one.name, one.count.unsigned_abs().into()));
+        self.add_runners(counts);
+        let packages = metrics.package_metrics.unwrap_or_default().packages_loaded;
+        let targets = metrics.target_metrics.unwrap_or_default().targets_configured;
+        self.add_details(InvocationDetails {
+            loaded_packages: packages.unsigned_abs(),
+            configured_targets: targets.unsigned_abs(),
+            ..Default::default()
+        });
     }
 
     fn add_options(&mut self, parsed: &bep::OptionsParsed) {

@@ -254,7 +254,7 @@ impl Facts {
         all.into_iter().flatten().collect()
     }
 
-    /// What the actions could save if only their dependencies limited them, and so many ran at a time.
+    /// What the actions could save if so many ran at a time, as their dependencies allow.
     fn saved_ms_max(&self, slots: u64) -> u64 {
         let TimeEvidence { busy_ms, chain_ms, remote_run_ms, .. } = self.evidence;
         remote_run_ms.checked_div(slots).map_or(0, |ms| busy_ms.saturating_sub(chain_ms.max(ms)))
@@ -297,8 +297,10 @@ impl Facts {
         );
         let texts =
             ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
-        // Packages that are new to the server would have been analyzed anyway.
-        let new_targets = self.details.loaded_packages.saturating_mul(PACKAGE_TARGETS_MAX);
+        // Packages that are new to the server would have been analyzed anyway. One is most likely
+        // an edited BUILD file.
+        let new_packages = self.details.loaded_packages.saturating_sub(1);
+        let new_targets = new_packages.saturating_mul(PACKAGE_TARGETS_MAX);
         (!discarded_analysis.is_empty() && new_targets <= self.details.configured_targets)
             .then(|| advice(Kind::DiscardedAnalysis, analysis_ms, texts))
     }
