@@ -93,10 +93,10 @@ pub(crate) fn test_key(label: &str) -> String {
     label_parts(label).join(" ")
 }
 
-/// Whether a build's records have at least these hits and misses.
+/// Whether a build's records have the hits and misses that its events count, if any.
 fn has_lookups(builds: &[RecordedBuild], lookups: Option<[u64; 2]>) -> bool {
     let counts = builds.first().and_then(|build| build.summary.counts.clone()).unwrap_or_default();
-    lookups.is_some_and(|[hits, misses]| counts.hits >= hits && counts.misses >= misses)
+    lookups.is_none_or(|[hits, misses]| counts.hits >= hits && counts.misses >= misses)
 }
 
 impl BuildContext {
