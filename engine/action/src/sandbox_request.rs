@@ -157,7 +157,8 @@ impl SandboxRequest {
     /// Whether the sandbox can have [`SandboxMode::keeps_scratch`].
     pub(crate) fn can_keep_scratch(&self) -> bool {
         let is_kept = |path: &PathBuf| KEPT_DIRECTORIES.iter().any(|(_, it)| path.starts_with(it));
-        !(self.mode.containers
+        // In its own namespaces, an action could mount any input at any path.
+        !(self.mode.namespaces
             || self.mode.exec_root_is_root
             || self.exec_root_path.as_ref().is_some_and(is_kept))
     }

@@ -68,7 +68,7 @@ pub use crate::{
     spawner::spawner_main,
     spec::{
         ExitReport, HostMount, InsideIds, InsideUser, KILLED_EXIT_CODE, RelaySpec, ResourceUsage,
-        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit, SpaceReport,
+        SandboxLimits, SandboxMode, SandboxSpec, ScratchLimit, SpaceReport, TimeReport,
     },
     sys::landlock_abi,
 };

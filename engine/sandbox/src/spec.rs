@@ -89,7 +89,8 @@ pub struct SandboxMode {
     /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
     /// The action's [`crate::KEPT_DIRECTORIES`] are those in [`crate::KEPT_SCRATCH`], beside its
-    /// exec root. It excludes `exec_root_is_root`, `containers` and an overlay.
+    /// exec root, and it gets a [`TimeReport`]. It excludes `exec_root_is_root`, `namespaces` and
+    /// an overlay.
     pub keeps_scratch: bool,
     /// If set, only calls of fallocate(2) above this length wait for a check of the free space.
     pub unchecked_allocation_bytes: Option<u64>,
@@ -276,6 +277,19 @@ pub struct ExitReport {
     pub ended_unix_nanoseconds: u64,
     /// Whether it has lacked space.
     pub space: SpaceReport,
+    /// Meaningful only with [`SandboxMode::keeps_scratch`].
+    pub times: TimeReport,
+}
+
+/// How an action has given paths files with another time than the current one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeReport {
+    /// The first and the last of the modification times that it has set, in Unix seconds.
+    pub set_times: Option<(i64, i64)>,
+    /// Whether it has renamed an input or linked to one, or made a symlink that might lead to one.
+    pub has_moved_input: bool,
+    /// Whether it may have done either in a call that the init could not read.
+    pub has_unseen_call: bool,
 }
 
 /// What the init has seen of an action's space during a run and at its end.
@@ -287,9 +301,9 @@ pub struct SpaceReport {
     pub was_scratch_nearly_full: bool,
     /// If fallocate(2) was refused, how many more free bytes the disk would have needed.
     pub lacked_disk_bytes: u64,
-    /// Whether a signal has ended a call of fallocate(2) while it waited for its check. The program
-    /// may have seen `EINTR`, which it would not get from a local disk.
-    pub was_allocation_interrupted: bool,
+    /// Whether a signal has ended a call while it waited for the init's check. The program may have
+    /// seen `EINTR`, which it would not get from a local disk.
+    pub was_call_interrupted: bool,
 }
 
 /// A limit of the tmpfs behind /tmp, /var/tmp and /dev/shm.

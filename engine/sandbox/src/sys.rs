@@ -348,6 +348,15 @@ pub(crate) fn install_listener(steps: &[seccompiler::sock_filter]) -> io::Result
     }
 }
 
+/// Lets a stopped call hand its CPU to the listener. That shortens the wait in which a signal can
+/// interrupt the call.
+pub(crate) fn wake_on_same_cpu(listener: BorrowedFd<'_>) -> io::Result<()> {
+    const SYNC_WAKE_UP: u64 = 1;
+    let (fd, command) = (listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_SET_FLAGS);
+    // SAFETY: the command takes the flags as a number, and uses no memory.
+    check(unsafe { libc::ioctl(fd, command, SYNC_WAKE_UP) }.into())
+}
+
 /// Takes a stopped call from a listener, and blocks if there is none. It fails with `ENOENT` once
 /// for each call that a signal has ended before it was received.
 pub(crate) fn receive_call(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {

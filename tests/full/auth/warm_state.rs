@@ -159,15 +159,42 @@ async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
         ("ln -s d current", false),
         ("ln -s $PWD/a /tmp/m", false),
         ("ln -s ../..$PWD/a /var/tmp/m", false),
+        ("tar cf /tmp/t a; tar xf /tmp/t -C $HOME; rm $HOME/a", false),
+        ("touch d/new; mv d e; mv e d; touch d/newer", false),
+        ("ln a m; rm m", false),
+        ("ln /proc/self/cwd/a m; rm m", false),
+        ("ln -s $PWD/d /tmp/m; rm /tmp/m", false),
+        ("cd /tmp; ln -s new/../..$OLDPWD/a m; rm m", false),
         ("cp a m; cp -r d /tmp; ln -s ../a /tmp/d/l; ln -s /bin/sh /tmp/d $HOME", true),
         ("chmod 600 /tmp/d/b; cp -p /tmp/d/b m; mv /tmp/d /tmp/e", true),
+        ("mkdir m; cp a m; cp -p m/a m/b; ln m/a m/c; mv m n; sed -i s/1/2/ a", true),
     ] {
         let job = job(&format!("set -e; {script}; echo >>/tmp/cache")).inputs(inputs.clone());
         let response = client.run(&job).await;
         assert_printed(&response, "", script);
         assert_eq!(warm_start(&response).not_saved.is_empty(), is_saved, "{script}: {response:?}");
     }
-    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "2\n");
+    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "3\n");
+}
+
+#[tokio::test]
+async fn a_run_gets_no_state_that_has_seen_another_file_at_a_path_that_it_makes() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = r#"sh step; entry=$HOME/$(stat -L -c '%s %Y' a)
+        [ -e "$entry" ] || cat a >"$entry"; cat "$entry""#;
+    let run = async |step: &str, b: &str| {
+        let inputs =
+            InputTree::new().file("a", "1").file("b", b.to_owned()).file("step", step.to_owned());
+        client.stdout(&job(script).inputs(inputs)).await
+    };
+    let first_time = run("stat -c %Y a", "2").await.lines().next().unwrap().to_owned();
+    for step in ["mv b a", "cp -p b a", "ln -f b a", "ln -sf b a", "touch -r b t; mv b a"] {
+        assert_eq!(run(step, "2").await, "2", "{step}");
+    }
+    // The edit gives the inputs a later time, but an archive may have the earlier one.
+    assert_eq!(run(&format!("cp b a; touch -d @{first_time} a"), "3").await, "3");
 }
 
 #[tokio::test]

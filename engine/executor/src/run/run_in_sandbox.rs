@@ -5,7 +5,8 @@
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
 //! 4. If the command has changed an input in place on an overlay, discard its run, and start it
-//!    again in a plain directory. If it has failed with warm state, start it again without.
+//!    again in a plain directory. If it has failed with warm state, or may have mistaken a file
+//!    because of that, start it again without.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -33,7 +34,7 @@ use crate::{
 use action::{ExecError, secrets::SecretValues};
 use base::reapi::stages::{INPUTS_STAGE, Timestamps};
 use proto::{node::DiscardedRun, reapi::ActionResult};
-use sandbox::{KILLED_EXIT_CODE, SandboxStep, SpaceReport, WaitOutcome};
+use sandbox::{KILLED_EXIT_CODE, SandboxStep, SpaceReport, TimeReport, WaitOutcome};
 use scheduler::{Attempt, AttemptProgress, OutputFiles, RERUN_CAUSES, WorkerJob};
 use std::{
     os::unix::fs::FileExt,
@@ -59,10 +60,10 @@ impl RunEnd {
         }
     }
 
-    /// Whether a signal has interrupted the check of fallocate(2) in a run that had enough space.
-    const fn was_allocation_interrupted(&self) -> bool {
+    /// Whether a signal has interrupted the init's check of a call, in a run that had enough space.
+    const fn was_call_interrupted(&self) -> bool {
         matches!(&self.outcome, Ok(WaitOutcome::Exited(report))
-            if report.space.was_allocation_interrupted && report.space.lacked_disk_bytes == 0)
+            if report.space.was_call_interrupted && report.space.lacked_disk_bytes == 0)
     }
 }
 
@@ -149,8 +150,10 @@ impl ActionRun<'_> {
         self.usage.warm_start = action.recycles_runner.then(Default::default);
         let (mut root, ended) = self.run_faithfully(slot, output)?;
         let are_processes_dead = ended.is_ok();
+        let mut times = TimeReport::default();
         if let Ok(WaitOutcome::Exited(report)) = &ended {
             self.space = report.space;
+            times = report.times;
             // Scripts may hide write errors, so a success is not believed if /tmp was full.
             let was_full = report.exit_code == 0 && report.space.scratch_limit.is_some();
             self.result.exit_code = if was_full { 1 } else { report.exit_code };
@@ -192,7 +195,7 @@ impl ActionRun<'_> {
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
-        let stored = self.store_outputs_and_state(&root, output, ended);
+        let stored = self.store_outputs_and_state(&root, output, ended, &times);
         self.record_used_inputs(&mut root, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
@@ -238,14 +241,50 @@ impl ActionRun<'_> {
                 lost_microseconds: lost.as_micros() as u64,
             });
         }
-        let has_failed = end.exit_code().is_some_and(|code| code != 0);
-        if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
-            self.warm = warm.cold();
-            self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
+        if self.warm.is_some() {
             staging = staging.without_overlay();
+            (root, end) = self.repeat_warm_run(slot, (root, end), staging, output)?;
+        }
+        if end.was_call_interrupted() {
+            tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
+            // A shorter call fails only within the margin, which the measurements notice.
+            self.unchecked_allocation_bytes = Some(context.disk().margin_bytes());
+            staging = staging.without_overlay();
+            (root, end, _) = self.run_again(slot, root, staging, output)?;
+            if end.was_call_interrupted() {
+                let why = "signals keep interrupting the check of a fallocate that is longer than \
+                           half of store.free_bytes_min";
+                end.outcome = Err(ExecError::WorkerFailed(why.to_owned()));
+            }
+        }
+        Ok((root, end.outcome))
+    }
+
+    /// Runs the command again if its warm state, or the checks for that, may have changed its end.
+    fn repeat_warm_run(
+        &mut self,
+        slot: &mut WorkerSlot,
+        (mut root, mut end): (ExecRoot, RunEnd),
+        staging: Staging,
+        output: &mut Arc<OutputFiles>,
+    ) -> Result<(ExecRoot, RunEnd), ExecError> {
+        let (context, action) = (self.context, &*self.job.attempt.action);
+        if end.was_call_interrupted() {
+            tracing::info!(action = %action.digest, cause = "signal", "running an action again");
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
-            if end.exit_code() == Some(0) {
+        }
+        let has_failed = end.exit_code().is_some_and(|code| code != 0);
+        let is_doubtful = |warm: &mut WarmRun| {
+            matches!(&end.outcome, Ok(WaitOutcome::Exited(it)) if warm.may_be_stale(&it.times))
+                || has_failed && warm.state().is_some()
+        };
+        if let Some(warm) = self.warm.take_if(is_doubtful) {
+            self.warm = warm.cold();
+            self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
+            context.release_to_pool(slot, &mut root);
+            (root, end, _) = self.run_again(slot, root, staging, output)?;
+            if has_failed && end.exit_code() == Some(0) {
                 tracing::info!(action = %action.digest, "dropping a warm state that failed a run");
                 warm.drop_state(action);
             }
@@ -253,19 +292,13 @@ impl ActionRun<'_> {
             // It may have waited for a stale lock, but a second run would take too long.
             warm.drop_all_states(action);
         }
-        if end.was_allocation_interrupted() {
-            tracing::info!(action = %action.digest, cause = "fallocate", "running an action again");
-            // A shorter call fails only within the margin, which the measurements notice.
-            self.unchecked_allocation_bytes = Some(context.disk().margin_bytes());
-            staging = staging.without_overlay();
+        if end.was_call_interrupted() && self.warm.take().is_some() {
+            let start = self.usage.warm_start.get_or_insert_default();
+            start.has_failed_warm = true;
+            start.not_saved = "signals keep interrupting the check of its files' times".to_owned();
             (root, end, _) = self.run_again(slot, root, staging, output)?;
-            if end.was_allocation_interrupted() {
-                let why = "signals keep interrupting the check of a fallocate that is longer than \
-                           half of store.free_bytes_min";
-                end.outcome = Err(ExecError::WorkerFailed(why.to_owned()));
-            }
         }
-        Ok((root, end.outcome))
+        Ok((root, end))
     }
 
     /// Discards a run and its `root`, and starts another. Also returns the time that was lost.
@@ -299,11 +332,13 @@ impl ActionRun<'_> {
         root: &ExecRoot,
         output: &OutputFiles,
         ended: Result<(), ExecError>,
+        times: &TimeReport,
     ) -> Result<(), ExecError> {
         let (context, job) = (self.context, self.job);
         let has_succeeded = ended.is_ok() && self.result.exit_code == 0 && !self.is_doubtful;
         let warm = self.warm.as_ref().filter(|_| has_succeeded);
-        let checked = warm.and_then(|it| it.check(context, &job.attempt.action, root).transpose());
+        let checked =
+            warm.and_then(|it| it.check(context, &job.attempt.action, root, times).transpose());
         let stored = self.store_outputs(root, output, ended);
         let Some(warm) = &self.warm else { return stored };
         let run_time = self.run_time().unwrap_or_default();

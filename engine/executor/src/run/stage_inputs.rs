@@ -199,8 +199,6 @@ impl InputStager<'_> {
             }
         }
         self.add_tree(&mut root, NESTED_ROOT, inputs, warm.input_time(), pool)?;
-        // Its change time tells later what the action has changed.
-        rustix::fs::futimens(&root.directory, &warm.input_time().timestamps())?;
         root.directory = open_directory(&root.directory, NESTED_ROOT)?;
         Ok(root)
     }

@@ -238,6 +238,7 @@ mod tests {
             started_unix_nanoseconds: 0,
             ended_unix_nanoseconds: 0,
             space: Default::default(),
+            times: Default::default(),
         })
     }
 

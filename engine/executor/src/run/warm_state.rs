@@ -5,9 +5,11 @@
 //! 2. If the inputs [conflict](InputVersions) with those that the state has seen, all of them get a
 //!    later time. Equal times keep `make` from regenerating.
 //! 3. Stage the state beside the inputs, with an earlier time than theirs, and run the command.
-//! 4. If the run has succeeded and changed the state, and its caller may store results, save it.
+//! 4. If the run has given a path a file with a time that the state has seen, a tool may have taken
+//!    it for another. The action then runs again without the state.
+//! 5. If the run has succeeded and changed the state, and its caller may store results, save it.
 //!    What other callers leave is discarded, so their results can be shared. So is the state of a
-//!    run that has made [ambiguous entries](super::leftover_scan).
+//!    run that has given any path a file with an old time, because no record has that pair.
 //!
 //! After any error here, the action runs cold, or saves nothing.
 
@@ -23,7 +25,7 @@ use crate::{
     outputs::collector::{OutputCollector, OutputLocation},
     run::{
         context::WorkerContext,
-        leftover_scan::{LeftoverScan, Leftovers, change_time},
+        leftover_scan::{LeftoverScan, Leftovers},
     },
 };
 use action::{
@@ -43,7 +45,7 @@ use proto::{
     reapi::{ActionResult, ExecutedActionMetadata, OutputFile, command::OutputDirectoryFormat},
 };
 use rustix::fs::CWD;
-use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH};
+use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
 use scheduler::WorkerJob;
 use std::{sync::Arc, thread, time::Duration};
 
@@ -54,8 +56,8 @@ const ENTRIES_MAX: u64 = 50_000;
 const BYTES_MAX: u64 = 2 << 30;
 const STORE_DIVISOR: u64 = 32;
 const VERSIONS_BYTES_MAX: u64 = 1_000_000 * VERSION_BYTES as u64;
-/// Entries beside its inputs that are checked in an execution root.
-const ROOT_ENTRIES_ADDED_MAX: u64 = 1_000_000;
+/// Archives often have the usual time of inputs, so no state may have seen that.
+const INPUT_SHIFT_FIRST: u32 = 1;
 /// Every new command stages the shared state, so beyond this size only a long run adds to it.
 const SHARED_ENTRIES_MAX: u64 = 8192;
 const LONG_RUN_MIN: Duration = Duration::from_secs(10);
@@ -122,7 +124,7 @@ impl WarmRun {
             may_save,
             inputs,
             found: None,
-            input_shift: 0,
+            input_shift: INPUT_SHIFT_FIRST,
             versions,
         };
         if let Some((found, seen)) = stored {
@@ -141,7 +143,7 @@ impl WarmRun {
     pub(crate) fn cold(&self) -> Option<Self> {
         let inputs = self.may_save.then(|| self.inputs.clone())?;
         let versions = InputVersions::of(&inputs);
-        Some(Self { inputs, found: None, input_shift: 0, versions, ..*self })
+        Some(Self { inputs, found: None, input_shift: INPUT_SHIFT_FIRST, versions, ..*self })
     }
 
     pub(crate) fn state(&self) -> Option<&Arc<Tree>> {
@@ -161,6 +163,33 @@ impl WarmRun {
         InputTime(STATE_TIME_FIRST + i64::from(self.saves()))
     }
 
+    /// Step 4.
+    pub(crate) fn may_be_stale(&self, times: &TimeReport) -> bool {
+        let Some(FoundState { facts, .. }) = &self.found else { return false };
+        let input_time = |shift: u32| InputTime::DEFAULT.0 + i64::from(shift);
+        let seen = [
+            (input_time(INPUT_SHIFT_FIRST), input_time(facts.input_shift)),
+            (STATE_TIME_FIRST, self.state_time().0 - 1),
+        ];
+        let has_seen = |(first, last)| seen.iter().any(|it| first <= it.1 && it.0 <= last);
+        times.has_unseen_call
+            || times.set_times.is_some_and(has_seen)
+            || times.has_moved_input && self.input_shift == facts.input_shift
+    }
+
+    /// Why the state of a run can't be trusted by later ones.
+    fn ambiguity(&self, times: &TimeReport) -> Option<&'static str> {
+        // No earlier run has seen the time of this state, and no later one gets it.
+        let state_time = self.state_time().0;
+        if times.set_times.is_some_and(|set| set != (state_time, state_time)) {
+            Some("it has given a file another time than the current one, as tar and cp -p do")
+        } else if times.has_moved_input {
+            Some("it has moved an input, linked to one, or made a symlink beside its inputs")
+        } else {
+            times.has_unseen_call.then_some("the sandbox could not check the times of its files")
+        }
+    }
+
     /// Ends the use of the state that this run started from.
     pub(crate) fn drop_state(&self, action: &PreparedAction) {
         if let Some(found) = &self.found {
@@ -176,30 +205,21 @@ impl WarmRun {
         }
     }
 
-    /// Finds out whether there is a new state to save. No process may be alive, and no output may
-    /// be stored yet, because that changes its time. The error says why the state is not saved.
+    /// Finds out whether there is a new state to save. No process may be alive. The error says why
+    /// the state is not saved.
     pub(crate) fn check(
         &self,
         context: &WorkerContext,
         action: &PreparedAction,
         root: &ExecRoot,
+        times: &TimeReport,
     ) -> Result<Option<CheckedState>, ExecError> {
         if !self.may_save {
             return Ok(None);
         }
-        let parent = open_directory(CWD, &root.own_files)?;
         let ended_ms = unix_ms(context.clock.wall_time());
-        // Staging has changed this directory last.
-        let staged_at = change_time(&rustix::fs::fstat(&parent)?);
-        let scan = LeftoverScan {
-            staged_at,
-            run_times: staged_at.0..=ended_ms / 1000,
-            state_time: self.state_time(),
-            is_of_exec_root: false,
-            exec_root: action.sandbox.exec_root_path.as_deref(),
-            entries_max: ENTRIES_MAX,
-        };
-        let state = scan.run(&open_directory(&parent, KEPT_SCRATCH)?)?;
+        let scan = LeftoverScan { state_time: self.state_time(), entries_max: ENTRIES_MAX };
+        let state = scan.run(&open_directory(CWD, &root.own_files.join(KEPT_SCRATCH))?)?;
         // Neither count includes the root. A new state has the three directories.
         let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
         if !state.has_new_file && state.entries == staged {
@@ -207,14 +227,8 @@ impl WarmRun {
         }
         let versions = self.versions.encode();
         self.check_size(context, action, &state, &versions)?;
-        let entries_max = context.limits.input_files_max.saturating_add(ROOT_ENTRIES_ADDED_MAX);
-        let in_root =
-            LeftoverScan { is_of_exec_root: true, entries_max, ..scan }.run(&root.directory)?;
-        if let Some(name) = state.ambiguous.as_ref().or(in_root.ambiguous.as_ref()) {
-            let why = format!("{name:?} has an old time or is a symlink, so a tool may mistake it");
-            return Err(ExecError::InvalidOutput(why));
-        } else if in_root.entries > entries_max {
-            return Err(ExecError::TooLarge("the action has left too many files".to_owned()));
+        if let Some(why) = self.ambiguity(times) {
+            return Err(ExecError::InvalidOutput(why.to_owned()));
         }
         Ok(Some(CheckedState { leftovers: state, versions, ended_ms }))
     }
@@ -263,7 +277,7 @@ impl WarmRun {
         )))
     }
 
-    /// Step 4. The shared state is replaced by its own successor, or by a larger one.
+    /// Step 5. The shared state is replaced by its own successor, or by a larger one.
     pub(crate) fn save(&self, action: &PreparedAction, state: &CollectedState) {
         put_record(action, self.command_key, &state.record);
         let replaces = |(_, shared): (ActionResult, WarmState)| {

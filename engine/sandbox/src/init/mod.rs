@@ -28,6 +28,7 @@ pub(crate) mod reaper;
 pub(crate) mod single_use;
 pub(crate) mod space_claims;
 pub(crate) mod space_watch;
+pub(crate) mod time_watch;
 pub(crate) mod writable_image;
 
 use std::{
@@ -147,8 +148,8 @@ struct BuiltSandbox {
     last_pid_file: Option<File>,
     /// Whether the last action had an overlay.
     has_overlay: bool,
-    /// The listener for calls of fallocate(2), which [`ShortageWatch`] answers.
-    allocations: Option<OwnedFd>,
+    /// Has the stopped calls, which [`ShortageWatch`] answers.
+    listener: Option<OwnedFd>,
     /// None in the default mode.
     single_use: Option<SingleUseSandbox>,
 }
@@ -241,10 +242,10 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
     if has_cgroup {
         enter_cgroup(context, &[])?;
     }
-    let mut allocations = None;
+    let mut listener = None;
     if single_use.is_none() {
         // What later steps need of the calls that it denies, they make with the secret.
-        allocations = context.filter.install_for_sandbox(template.mode)?;
+        listener = context.filter.install_for_sandbox(template.mode)?;
     }
     let preforked = if has_cgroup && !context.is_awaited && single_use.is_none() {
         Some(PreforkedAction::prefork(&scratch, &mut stack)?)
@@ -259,7 +260,7 @@ fn build_sandbox(context: &InitContext<'_>) -> Result<BuiltSandbox, StepFailure>
         clean_state,
         last_pid_file,
         has_overlay: false,
-        allocations,
+        listener,
         single_use,
     })
 }
@@ -291,11 +292,10 @@ fn run_action(
     mounts::mount_exec_root(&spec, action.overlay.take(), context.filter.init_secret)?;
     if let Some(single_use) = &sandbox.single_use {
         single_use.isolate_exec_root(sandbox.has_overlay)?;
-        sandbox.allocations = context.filter.install_for_sandbox(single_use.mode)?;
+        sandbox.listener = context.filter.install_for_sandbox(single_use.mode)?;
     }
-    let (allocations, claims) = (sandbox.allocations.as_ref(), context.space_claims);
-    let mut space =
-        ShortageWatch::new(&spec, &sandbox.scratch, allocations, claims, &action.report);
+    let (listener, claims) = (sandbox.listener.as_ref(), context.space_claims);
+    let mut space = ShortageWatch::new(&spec, &sandbox.scratch, listener, claims, &action.report);
     let started = SystemTime::now();
     // The init keeps no copy of the streams: who reads them sees at once when the action closes
     // them.
@@ -333,6 +333,7 @@ fn run_action(
         started_unix_nanoseconds: unix_nanoseconds(started),
         ended_unix_nanoseconds: unix_nanoseconds(ended),
         space: space.report,
+        times: space.times.report,
     })
 }
 

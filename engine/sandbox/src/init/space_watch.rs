@@ -5,7 +5,8 @@
 //! * Each long fallocate(2) is checked before the kernel makes it. On ext4, one that does not fit
 //!   takes all free space, which fails the writes of other actions. On XFS it takes none, so no
 //!   measurement of the disk would show it. The unfinished calls of all actions count together.
-//! * A signal can interrupt a call that waits for this check. That is reported too.
+//! * The same listener has the calls of the [`TimeWatch`].
+//! * A signal can interrupt a call that waits for its check. That is reported too.
 //! * A persistent worker does not end with its action, so the node asks for the report after each.
 
 use std::{
@@ -23,9 +24,9 @@ use rustix::{
 };
 
 use crate::{
-    init::space_claims::SpaceClaims,
+    init::{space_claims::SpaceClaims, time_watch::TimeWatch},
     messages::{self, InitCommand, SandboxNotice},
-    seccomp::allocations::Allocation,
+    seccomp::{allocations::Allocation, file_times::TimeCall},
     spec::{BLOCK_BYTES, SandboxSpec, ScratchLimit, SpaceReport},
     sys,
 };
@@ -46,8 +47,8 @@ const LISTEN_TIME_AGAIN: Duration = Duration::from_millis(1);
 /// The watch of one run.
 pub(crate) struct ShortageWatch<'a> {
     scratch: Option<BorrowedFd<'a>>,
-    /// Readable while a call of fallocate(2) waits. `None` where those are not stopped.
-    allocations: Option<BorrowedFd<'a>>,
+    /// Readable while a call waits. `None` where calls can't be stopped.
+    listener: Option<BorrowedFd<'a>>,
     /// Readable when the node asks for the report. `None` once the node has closed it.
     queries: Option<BorrowedFd<'a>>,
     exec_root: PathBuf,
@@ -57,6 +58,7 @@ pub(crate) struct ShortageWatch<'a> {
     allowed: Vec<AllowedCall>,
     claims: SpaceClaims<'a>,
     pub(crate) report: SpaceReport,
+    pub(crate) times: TimeWatch,
 }
 
 /// A call of fallocate(2) that the kernel may still be making.
@@ -85,13 +87,13 @@ impl<'a> ShortageWatch<'a> {
     pub(crate) fn new(
         spec: &SandboxSpec,
         scratch: &'a [OwnedFd],
-        allocations: Option<&'a OwnedFd>,
+        listener: Option<&'a OwnedFd>,
         claims: SpaceClaims<'a>,
         queries: &'a OwnedFd,
     ) -> Self {
         Self {
             scratch: scratch.first().map(AsFd::as_fd),
-            allocations: allocations.map(AsFd::as_fd),
+            listener: listener.map(AsFd::as_fd),
             queries: Some(queries.as_fd()),
             exec_root: spec.visible_exec_root().to_owned(),
             disk_margin_bytes: spec.disk_margin_bytes,
@@ -99,6 +101,7 @@ impl<'a> ShortageWatch<'a> {
             allowed: Vec::new(),
             claims,
             report: SpaceReport::default(),
+            times: TimeWatch::new(spec.visible_exec_root(), listener.is_some()),
         }
     }
 
@@ -122,17 +125,17 @@ impl<'a> ShortageWatch<'a> {
     pub(crate) fn wait(&mut self, other: BorrowedFd<'_>) -> io::Result<()> {
         let pause = self.measure_scratch();
         let pause = messages::timespec(Some(if self.keep_claim() { PAUSE_MIN } else { pause }));
-        let sources = [self.allocations, self.queries, None].map(|fd| fd.unwrap_or(other));
+        let sources = [self.listener, self.queries, None].map(|fd| fd.unwrap_or(other));
         let mut watched = sources.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
         match poll(&mut watched, pause.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
             Err(error) => return Err(error.into()),
         }
         let [has_call, has_query, _] = watched.map(|fd| !fd.revents().is_empty());
-        if let Some(listener) = self.allocations.filter(|_| has_call) {
+        if let Some(listener) = self.listener.filter(|_| has_call) {
             match sys::receive_call(listener) {
-                Ok(call) => self.answer_allocation(listener, &call),
-                Err(_) => self.report.was_allocation_interrupted = true,
+                Ok(call) => self.answer_call(listener, &call),
+                Err(_) => self.report.was_call_interrupted = true,
             }
         }
         if let Some(socket) = self.queries.filter(|_| has_query) {
@@ -157,22 +160,25 @@ impl<'a> ShortageWatch<'a> {
     }
 
     /// Lets a waiting call continue, or fails it with `ENOSPC`.
-    fn answer_allocation(&mut self, listener: BorrowedFd<'_>, call: &libc::seccomp_notif) {
-        let lacked =
-            self.lacked_bytes(call.pid, &Allocation::of(call.pid, &call.data)).unwrap_or(0);
+    fn answer_call(&mut self, listener: BorrowedFd<'_>, call: &libc::seccomp_notif) {
+        if let Some(time_call) = TimeCall::of(&call.data) {
+            self.times.observe(call.pid, &time_call);
+        }
+        let allocation = Allocation::of(call.pid, &call.data);
+        let lacked = allocation.and_then(|it| self.lacked_bytes(call.pid, &it)).unwrap_or(0);
         self.report.lacked_disk_bytes = self.report.lacked_disk_bytes.max(lacked);
         drop(sys::answer_call(listener, call.id, (lacked > 0).then_some(libc::ENOSPC)));
     }
 
     /// Finds the calls that were interrupted before the listener was seen readable.
     pub(crate) fn find_interruptions(&mut self) -> io::Result<()> {
-        let Some(listener) = self.allocations else { return Ok(()) };
+        let Some(listener) = self.listener else { return Ok(()) };
         let receive = || sys::receive_call(listener);
         loop {
             match sys::with_interruptions(LISTEN_TIME, LISTEN_TIME_AGAIN, receive)? {
-                Ok(call) => self.answer_allocation(listener, &call),
+                Ok(call) => self.answer_call(listener, &call),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    self.report.was_allocation_interrupted = true;
+                    self.report.was_call_interrupted = true;
                 }
                 Err(_) => return Ok(()),
             }
@@ -261,13 +267,14 @@ mod tests {
         let mut watch = ShortageWatch {
             claims: SpaceClaims(claims.as_fd()),
             scratch: None,
-            allocations: None,
+            listener: None,
             exec_root: "/proc/self/absent".into(),
             disk_margin_bytes: 0,
             file_bytes_max: u64::MAX,
             queries: None,
             allowed: Vec::new(),
             report: SpaceReport::default(),
+            times: TimeWatch::new("/".as_ref(), false),
         };
         let call = Allocation { fd: 0, offset: 0, length: 1 << 20, keeps_size: false };
         assert_eq!(watch.lacked_bytes(0, &call), Some(1 << 20));

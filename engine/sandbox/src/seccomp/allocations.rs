@@ -1,22 +1,12 @@
-//! The filter that hands long calls of fallocate(2) to the init, which
-//! [checks that they fit](crate::init::space_watch). It also stops the ioctls that preallocate.
+//! The rules that hand long calls of fallocate(2) to the init, which
+//! [checks that they fit](crate::init::space_watch). They also stop the ioctls that preallocate.
 
-use std::{
-    fs::File,
-    os::{fd::OwnedFd, unix::fs::FileExt},
-};
+use std::{fs::File, os::unix::fs::FileExt};
 
 use nix::libc;
-use seccompiler::{BpfProgram, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompRule};
+use seccompiler::{BackendError, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompRule};
 
-use super::{
-    RuleEffect, Verdicts, arch, argument_condition, bpf, compat::CompatAbi, compile_argument_rules,
-};
-use crate::{
-    sandbox_step::{SandboxStep, StepContext, StepFailure},
-    security_layer::SecurityLayer,
-    sys,
-};
+use super::{RuleEffect, Verdicts, argument_condition, compat::CompatAbi, compile_argument_rules};
 
 /// Shorter calls take space no faster than writes do, and fit into the smallest margin of a disk.
 const UNCHECKED_BYTES_MAX: u64 = 64 << 10;
@@ -38,9 +28,11 @@ pub(crate) struct Allocation {
 }
 
 impl Allocation {
-    pub(crate) fn of(pid: u32, call: &libc::seccomp_data) -> Self {
+    /// `None` for a call that these rules do not stop.
+    pub(crate) fn of(pid: u32, call: &libc::seccomp_data) -> Option<Self> {
         let [fd, mode, third, fourth, fifth, sixth] = call.args;
-        if i64::from(call.nr) == libc::SYS_ioctl {
+        let compat = CompatAbi::OF_THIS_MACHINE.filter(|abi| abi.audit_arch() == call.arch);
+        if compat.is_none() && i64::from(call.nr) == libc::SYS_ioctl {
             // A length that can't be read fits no disk.
             let mut length = i64::MAX.to_ne_bytes();
             let place = third.saturating_add(IOCTL_LENGTH_OFFSET);
@@ -49,34 +41,26 @@ impl Allocation {
                     .and_then(|it| it.read_at(&mut length, place)),
             );
             let length = u64::from_ne_bytes(length);
-            return Self { fd: fd as u32, keeps_size: true, offset: 0, length };
+            return Some(Self { fd: fd as u32, keeps_size: true, offset: 0, length });
         }
         let join = |low: u64, high: u64| high << 32 | low & u64::from(u32::MAX);
-        let (offset, length) = match CompatAbi::OF_THIS_MACHINE {
-            Some(abi) if abi.audit_arch() == call.arch => (join(third, fourth), join(fifth, sixth)),
-            _ => (third, fourth),
+        let (offset, length) = match compat {
+            Some(_) => (join(third, fourth), join(fifth, sixth)),
+            None => (third, fourth),
         };
         let keeps_size = mode as i32 & libc::FALLOC_FL_KEEP_SIZE != 0;
-        Self { fd: fd as u32, keeps_size, offset, length }
+        let is_fallocate =
+            i64::from(call.nr) == compat.map_or(libc::SYS_fallocate, CompatAbi::fallocate);
+        is_fallocate.then_some(Self { fd: fd as u32, keeps_size, offset, length })
     }
 }
 
 /// `unchecked_bytes` raises [`UNCHECKED_BYTES_MAX`].
-pub(super) fn compile(abi: Option<CompatAbi>, unchecked_bytes: u64) -> Result<BpfProgram, String> {
+pub(super) fn native_verdicts(unchecked_bytes: u64) -> Result<Verdicts, String> {
     let unchecked_bytes = unchecked_bytes.max(UNCHECKED_BYTES_MAX);
-    let verdicts = |number, long_lengths: Vec<Result<SeccompCondition, _>>| {
-        let mode_bits = SeccompCmpOp::MaskedEq(FREEING_MODES as u64);
-        let rule = |is_long| {
-            SeccompRule::new(vec![argument_condition(1, mode_bits.clone(), 0)?, is_long?])
-        };
-        let rules = long_lengths.into_iter().map(rule).collect::<Result<_, _>>();
-        let rules = rules.map_err(|error| error.to_string())?;
-        compile_argument_rules(number, RuleEffect::Notify, rules)
-            .map(|it| Verdicts::from([(number, it)]))
-    };
     let is_long =
         SeccompCondition::new(3, SeccompCmpArgLen::Qword, SeccompCmpOp::Gt, unchecked_bytes);
-    let mut native = verdicts(libc::SYS_fallocate, vec![is_long])?;
+    let mut native = long_calls(libc::SYS_fallocate, vec![is_long])?;
     let is_request = |it| SeccompRule::new(vec![argument_condition(1, SeccompCmpOp::Eq, it)?]);
     let ioctls = PREALLOCATING_IOCTLS.into_iter().map(is_request).collect::<Result<_, _>>();
     let ioctls = ioctls.map_err(|error| error.to_string())?;
@@ -84,27 +68,28 @@ pub(super) fn compile(abi: Option<CompatAbi>, unchecked_bytes: u64) -> Result<Bp
         libc::SYS_ioctl,
         compile_argument_rules(libc::SYS_ioctl, RuleEffect::Notify, ioctls)?,
     );
-    let mut sections = vec![(bpf::audit_arch(arch()?), native)];
-    if let Some(abi) = abi {
-        // The length is in two arguments, the low half first.
-        let halves = vec![
-            argument_condition(4, SeccompCmpOp::Gt, unchecked_bytes.min(u32::MAX.into())),
-            argument_condition(5, SeccompCmpOp::Ne, 0),
-        ];
-        sections.push((abi.audit_arch(), verdicts(abi.fallocate(), halves)?));
-    }
-    let mut program = bpf::assemble_filter(sections)?;
-    // seccompiler has no action for a listener, so a tracer's stands in for it.
-    let returns =
-        program.iter_mut().filter(|it| it.code == bpf::RETURN && it.k == libc::SECCOMP_RET_TRACE);
-    returns.for_each(|step| step.k = libc::SECCOMP_RET_USER_NOTIF);
-    Ok(program)
+    Ok(native)
 }
 
-/// Returns the listener. `None` if the node itself runs under one, because a process has only one.
-pub(super) fn install(program: &BpfProgram) -> Result<Option<OwnedFd>, StepFailure> {
-    match SecurityLayer::Seccomp.holds().then(|| sys::install_listener(program)).transpose() {
-        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(None),
-        installed => installed.at(SandboxStep::Seccomp),
-    }
+pub(super) fn compat_verdicts(abi: CompatAbi, unchecked_bytes: u64) -> Result<Verdicts, String> {
+    // The length is in two arguments, the low half first.
+    let low = unchecked_bytes.clamp(UNCHECKED_BYTES_MAX, u32::MAX.into());
+    let halves = vec![
+        argument_condition(4, SeccompCmpOp::Gt, low),
+        argument_condition(5, SeccompCmpOp::Ne, 0),
+    ];
+    long_calls(abi.fallocate(), halves)
+}
+
+fn long_calls(
+    number: i64,
+    long_lengths: Vec<Result<SeccompCondition, BackendError>>,
+) -> Result<Verdicts, String> {
+    let mode_bits = SeccompCmpOp::MaskedEq(FREEING_MODES as u64);
+    let rule =
+        |is_long| SeccompRule::new(vec![argument_condition(1, mode_bits.clone(), 0)?, is_long?]);
+    let rules = long_lengths.into_iter().map(rule).collect::<Result<_, _>>();
+    let rules = rules.map_err(|error| error.to_string())?;
+    compile_argument_rules(number, RuleEffect::Notify, rules)
+        .map(|it| Verdicts::from([(number, it)]))
 }

@@ -68,6 +68,14 @@ impl CompatAbi {
         }
     }
 
+    /// All forms of link(2), rename(2), symlink(2) and utime(2).
+    pub(super) const fn file_time_calls(self) -> &'static [i64] {
+        match self {
+            Self::I386 => &[9, 303, 38, 302, 353, 83, 304, 30, 271, 299, 320, 412],
+            Self::Arm => &[9, 330, 38, 329, 382, 83, 331, 269, 326, 348, 412],
+        }
+    }
+
     /// socketcall(2), which multiplexes all socket calls. The other multiplexer, ipc(2), needs no
     /// rule: every System V IPC call is allowed.
     pub(super) fn socketcall(self) -> Option<i64> {

@@ -5,6 +5,8 @@
 pub(crate) mod allocations;
 pub(crate) mod bpf;
 mod compat;
+pub(crate) mod file_times;
+mod listener;
 
 use std::{collections::BTreeMap, os::fd::OwnedFd};
 
@@ -128,7 +130,7 @@ pub(crate) struct SeccompFilters {
     /// runtimes do without them only then.
     sandbox_with_containers: BpfProgram,
     /// Installed by each init beside one of those.
-    allocations: BpfProgram,
+    listener: BpfProgram,
     /// With this an init may make the [`INIT_CALLS`]. No action can learn it: the kernel shows
     /// neither filters nor the init's memory to one.
     pub(crate) init_secret: u64,
@@ -168,7 +170,7 @@ impl SeccompFilters {
             sandbox: for_sandbox(build_calls)?,
             sandbox_with_namespaces: for_sandbox(with_namespaces)?,
             sandbox_with_containers: for_sandbox(with_containers)?,
-            allocations: allocations::compile(abi, 0)?,
+            listener: listener::compile(abi, SandboxMode::default())?,
             init_secret,
         })
     }
@@ -179,7 +181,7 @@ impl SeccompFilters {
     }
 
     /// Installs the additional filter that an init and all its processes have. Returns the
-    /// listener for [`allocations`].
+    /// [`listener`].
     pub(crate) fn install_for_sandbox(
         &self,
         mode: SandboxMode,
@@ -189,14 +191,11 @@ impl SeccompFilters {
             SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
             _ => &self.sandbox,
         })?;
-        match mode.unchecked_allocation_bytes {
-            None => allocations::install(&self.allocations),
-            Some(bytes) => {
-                let program = allocations::compile(CompatAbi::OF_THIS_MACHINE, bytes);
-                let program = program.map_err(std::io::Error::other).at(SandboxStep::Seccomp)?;
-                allocations::install(&program)
-            }
+        if mode.unchecked_allocation_bytes.is_none() && !mode.keeps_scratch {
+            return listener::install(&self.listener);
         }
+        let program = listener::compile(CompatAbi::OF_THIS_MACHINE, mode);
+        listener::install(&program.map_err(std::io::Error::other).at(SandboxStep::Seccomp)?)
     }
 }
 
@@ -635,7 +634,7 @@ mod tests {
     fn only_a_long_allocation_waits_for_the_init() {
         let punch = (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u64;
         for abi in [CompatAbi::I386, CompatAbi::Arm] {
-            let filter = allocations::compile(Some(abi), 0).unwrap();
+            let filter = listener::compile(Some(abi), SandboxMode::default()).unwrap();
             for (mode, length, expected) in [
                 (0, 1 << 16, ALLOW),
                 (0, (1 << 16) + 1, libc::SECCOMP_RET_USER_NOTIF),
@@ -650,6 +649,25 @@ mod tests {
                     expected
                 );
                 assert_eq!(run_filter(&filter, NATIVE, libc::SYS_write, native), ALLOW);
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_sandbox_that_keeps_its_scratch_waits_to_move_files_or_set_times() {
+        for (keeps_scratch, stopped) in [(false, ALLOW), (true, libc::SECCOMP_RET_USER_NOTIF)] {
+            for (abi, utimensat) in [(CompatAbi::I386, 320), (CompatAbi::Arm, 348)] {
+                let mode = SandboxMode { keeps_scratch, ..SandboxMode::default() };
+                let filter = listener::compile(Some(abi), mode).unwrap();
+                for (arch, number, third, expected) in [
+                    (NATIVE, libc::SYS_utimensat, 0, ALLOW),
+                    (NATIVE, libc::SYS_utimensat, 1 << 32, stopped),
+                    (NATIVE, libc::SYS_renameat2, 0, stopped),
+                    (NATIVE, libc::SYS_unlinkat, 0, ALLOW),
+                    (abi.audit_arch(), utimensat, 0, stopped),
+                ] {
+                    assert_eq!(run_filter(&filter, arch, number, [0, 0, third, 0, 0, 0]), expected);
+                }
             }
         }
     }
