@@ -15,6 +15,7 @@ mod outputs;
 mod passwords;
 mod permissions;
 mod persistent_workers;
+mod project_flags;
 mod provenance;
 mod remote_workers;
 mod team;

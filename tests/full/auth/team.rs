@@ -8,13 +8,13 @@ use ringforge_tests::{
 use std::{fs, net::SocketAddr, process::Command};
 
 /// The home directory is that of the operator and of the user.
-struct Team {
-    node: Node,
-    shell: Shell,
+pub(super) struct Team {
+    pub node: Node,
+    pub shell: Shell,
 }
 
 impl Team {
-    fn start(settings: &[(&str, &str)]) -> Self {
+    pub(super) fn start(settings: &[(&str, &str)]) -> Self {
         Self::start_at("localhost", settings)
     }
 
@@ -372,143 +372,4 @@ fn a_container_leaves_the_login_of_a_shared_checkout_alone() {
          ringforge status | grep token:admin",
     );
     assert_eq!(output.matches("token:guest").count(), 2, "{output}");
-}
-
-#[test]
-fn a_login_names_the_lines_that_it_overrides_and_those_that_override_it() {
-    let team = Team::start(&[]);
-    let node = format!("grpcs://localhost:{}", team.node.port());
-    let own = format!("build --remote_cache={node} --remote_header=x-proxy=a");
-    let policy = "startup --invocation_policy=\nbuild --bes_header=key=secret";
-    team.shell.write("work/MODULE.bazel", "");
-    team.shell.write("work/tools/rc", "\ntest --remote_executor old");
-    for (bazelrc, said, conflict) in [
-        ("build --jobs=2 --remote_cache=\nbuild:local --bes_backend=", "", ""),
-        (&own, "", ""),
-        ("build --remote_instance_name=team", "", ""),
-        ("build --remote_instance_name=a\nbuild --bes_backend=b", "_name (.bazelrc:1)", ""),
-        ("common --remote_http_cache=http://old", "overrides: --remote_cache (.bazelrc:1).", ""),
-        ("import %workspace%/tools/rc", "overrides: --remote_executor (tools/rc:2).", ""),
-        ("build --config=a\ncommon:a --bes_backend=old", "--bes_backend (.bazelrc:2)", "=a "),
-        ("build --remote_header=key=secret", "command line: --remote_header (.bazelrc:1).", ""),
-        (policy, "", "--bes_header (.bazelrc:2) would also apply to this node"),
-        ("info --remote_cache=old", "overrides: --remote_cache (.bazelrc:1).", ""),
-        ("build --credential_helper=/a --credential_helper=other=/b", "", ""),
-        (
-            "test --credential_helper=localhost=/a",
-            "overrides: --credential_helper (.bazelrc:1)",
-            "",
-        ),
-        ("build:a --credential_helper=localhost=/a", "", "with --credential_helper (.bazelrc:1)"),
-        (
-            "build:ci --config=rbe\nbuild:rbe --remote_executor=old",
-            "",
-            "--config=rbe overrides the login with --remote_executor (.bazelrc:2)",
-        ),
-    ] {
-        team.shell.write("work/.bazelrc", bazelrc);
-        let login = team.shell.run("cd work; ringforge login <~/admin 2>~/warnings");
-        assert!(
-            login.contains(said) && login.contains("(.bazelrc") == said.contains("(.bazelrc"),
-            "{bazelrc}\n{login}"
-        );
-        for command in ["cat warnings", "cd work; ringforge doctor --node"] {
-            let output = team.shell.run(command);
-            assert!(output.contains(conflict) && !output.contains("secret"), "{bazelrc}\n{output}");
-            assert_eq!(output.contains("rc:"), !conflict.is_empty(), "{bazelrc}\n{output}");
-        }
-    }
-    team.shell.write("work/.bazelrc", "");
-    team.shell.write("work/a/b/.bazelrc", "test --remote_cache=old --remote_header=key=secret");
-    let job = "cd work; touch a/b/MODULE.bazel; CI=true ringforge login <~/admin
-        (cd a/b; ringforge doctor --node); ringforge login <~/admin";
-    assert!(!team.shell.run(job).contains("rc:"), "a workspace within a job's checkout");
-    // Lines that a later commit brings.
-    team.shell.write("work/.bazelrc", "test --remote_cache=old\nbuild --remote_header=a=b");
-    let output = team.shell.run("cd work; ringforge doctor --node");
-    let conflicts =
-        ["--remote_cache (.bazelrc:1) instead of", "--remote_header (.bazelrc:2) would"];
-    ringforge_tests::assert_contains(&output, &conflicts);
-}
-
-#[test]
-fn bazel_gets_no_token_while_it_would_send_the_headers_of_another_service() {
-    let team = Team::start(&[]);
-    team.shell.write("work/MODULE.bazel", "");
-    let request = format!(r#"{{"uri": "https://localhost:{}/a"}}"#, team.node.port());
-    let own = format!("build --remote_cache=grpcs://localhost:{}", team.node.port());
-    let header = "build --remote_header=key=secret";
-    let policy = format!("{header}\nstartup --invocation_policy=");
-    // The lines at the login, its flags, the lines at the build, and whether that is refused.
-    for (before, flags, after, is_refused) in [
-        (header, "", header, false),
-        ("build --remote_cache=old", "", header, false),
-        ("", "--all-projects", "build --remote_header=x-session=a", true),
-        ("", "", header, true),
-        (&policy, "", &policy, true),
-        (header, "--all-projects", header, true),
-        ("", "--all-projects", "test --bes_header=key=secret", true),
-        ("", "--all-projects", "build:old --remote_cache=old --remote_header=key=secret", true),
-        ("", "--all-projects", "build:old --remote_cache=old", false),
-        ("build:ci --remote_header=key=secret", "", "build:ci --remote_header=key=secret", false),
-        ("", "--all-projects", &format!("{own} --remote_header=x-proxy=a"), false),
-    ] {
-        team.shell.write("work/.bazelrc", before);
-        team.shell.run(&format!("cd work; ringforge logout; ringforge login {flags} <~/admin"));
-        team.shell.write("work/.bazelrc", after);
-        let output = team.shell.run(&format!("cd work; echo '{request}' | ringforge get || true"));
-        let seen = [output.contains("_header (.bazelrc:1)"), !output.contains("Bearer rf_")];
-        assert!(seen == [is_refused; 2] && !output.contains("secret"), "{flags} {after}: {output}");
-        assert_eq!(output.contains("_policy (.bazelrc:2)"), after == policy, "{output}");
-    }
-    team.shell.write("work/.bazelrc", header);
-    team.shell.run("cd work; ringforge login <~/admin");
-    team.shell.write("work/.bazelrc", &policy);
-    let output = team.shell.run("cd work; ringforge doctor --node");
-    assert!(output.contains("Bazel refuses --invocation_policy (.bazelrc:2)"), "{output}");
-}
-
-#[test]
-fn a_bazel_server_that_was_refused_sends_no_events_after_the_header_is_removed() {
-    let team = Team::start(&[]);
-    team.shell.write("work/MODULE.bazel", "");
-    let service = "google.devtools.build.v1.PublishBuildEvent";
-    team.shell
-        .write("uri", &format!(r#"{{"uri": "https://localhost:{}/{service}"}}"#, team.node.port()));
-    // Each shell stands for one server.
-    let output = team.shell.run(
-        "cd work; ringforge login <~/admin >/dev/null
-        echo build --bes_header=key=secret >.bazelrc; ringforge get <~/uri || true
-        rm .bazelrc; ringforge get <~/uri || true",
-    );
-    assert!(output.matches("`bazel shutdown`").count() == 2 && !output.contains("rf_"), "{output}");
-    assert!(team.shell.run("cd work; ringforge get <~/uri; true").contains("Bearer rf_"));
-}
-
-#[test]
-fn a_login_names_the_properties_that_the_node_refuses() {
-    ringforge_tests::require_root!();
-    let team = Team::start(&[("EXECUTION__ENABLED", "true")]);
-    team.shell.write("work/MODULE.bazel", "");
-    for (system, is_refused) in [("linux", false), ("darwin", true)] {
-        let bazelrc = format!("build --remote_default_exec_properties=OSFamily={system}");
-        team.shell.write("work/.bazelrc", &bazelrc);
-        for command in ["login <~/admin", "doctor --node"] {
-            let output = team.shell.run(&format!("cd work; ringforge {command}"));
-            let line = "refuses actions with --remote_default_exec_properties (.bazelrc:1)";
-            assert_eq!(output.contains(line), is_refused, "{command}: {output}");
-        }
-    }
-}
-
-#[test]
-fn a_login_prints_the_lines_for_buck2_and_pants() {
-    let team = Team::start(&[]);
-    let output = team.shell.run("touch .buckconfig pants.toml; ringforge login <admin");
-    let address = format!("localhost:{}", team.node.port());
-    let lines =
-        [format!("cas_address = {address}\n"), format!("_store_address = \"grpcs://{address}\"\n")];
-    assert!(lines.iter().all(|line| output.contains(line)), "{output}");
-    let token = team.shell.run("cat admin");
-    assert!(!output.contains(token.trim().rsplit('/').next().unwrap()), "{output}");
 }

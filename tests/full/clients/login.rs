@@ -81,10 +81,9 @@ fn log_in_to_a_project_with_an_earlier_service(version: &str) {
         export CI=true CI_JOB_ID=1; cd work; echo 1 >app/in.txt; ringforge login <~/alice
         ringforge doctor --node | grep '0 errors, 0 warnings'
         bazel query 'deps(//app:fetched, 1)'; bazel build //app:all; bazel cquery //app:main
-        # The next job finds the server running.
-        # Bazel keeps the killed job's token for a few seconds.
-        CI_JOB_ID=2
-        for try in {1..100}; do bazel build --nobuild //app:main >~/refused 2>&1 || break; done
+        # The next job finds the server running, and that has the killed job's token.
+        bazel clean; bazel build //app:main; CI_JOB_ID=2; echo 3 >app/in.txt
+        if bazel build --bes_backend= //app:main >~/refused 2>&1; then false; fi
         grep -q 'another CI job' ~/refused; ringforge login <~/alice
         bazel build --remote_executor= //app:all
         curl -sfk --oauth2-bearer $(grep -o 'rf_[^/]*' ~/admin) https://127.0.0.1:8980/metrics |

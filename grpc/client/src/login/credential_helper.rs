@@ -5,6 +5,7 @@ use crate::{
     login::{netrc::netrc_authorization, project_flags::ProjectFlags},
     node_client::{
         ClientTlsArguments,
+        bazel_command::BazelCommand,
         ci_job::CiJob,
         credentials::{connect_settings, variable},
         saved_login::{OTHER_JOB_TEXT, SavedLogin, login_directory},
@@ -26,9 +27,12 @@ use std::{
 };
 use tonic::transport::Uri;
 
-/// A running Bazel server asks again after this time, instead of half an hour. It may outlive a CI
-/// job that was killed, or get another service's headers with the next commit.
+/// A running Bazel server may outlive a CI job that was killed, or get another service's headers
+/// with the next commit. So it has to ask for each call, except for those to the services below,
+/// which get thousands. A command calls those only after it has the node's capabilities.
 const CACHED_FOR: Duration = Duration::from_secs(3);
+const BUSY_SERVICES: [&str; 4] =
+    [".ActionCache", ".ByteStream", ".ContentAddressableStorage", ".Execution"];
 /// Has the process ID of the Bazel server that was refused last.
 const REFUSAL_FILE: &str = "refused-bazel";
 /// Longer than Bazel tries to send a build's events.
@@ -49,7 +53,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let headers = find_headers(&uri, SavedLogin::of_job()?)?;
     let headers: BTreeMap<_, _> =
         headers.into_iter().map(|(name, value)| (name, [value])).collect();
-    let expires = humantime::format_rfc3339_seconds(SystemTime::now() + CACHED_FOR).to_string();
+    let is_busy = BUSY_SERVICES.iter().any(|service| uri.ends_with(service));
+    let expires = SystemTime::now() + if is_busy { CACHED_FOR } else { Duration::ZERO };
+    let expires = humantime::format_rfc3339_seconds(expires).to_string();
     output::print_text(&format!("{}\n", json!({"headers": headers, "expires": expires})))
 }
 
@@ -57,26 +63,22 @@ pub(crate) fn run() -> anyhow::Result<()> {
 fn check_project(uri: &str) -> anyhow::Result<()> {
     let login = SavedLogin::current().ok().flatten().filter(|it| is_request_to(&it.node, uri));
     let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };
-    let flags = ProjectFlags::read(&login, &root)?;
-    let headers = flags.sent_headers();
+    let mut flags = ProjectFlags::read(&login, &root)?;
+    let is_for_events = uri.contains(EVENTS_SERVICE);
+    let problem = flags.header_problem(BazelCommand::find().as_ref(), is_for_events);
     // A running server goes on trying to send a refused build's events, with that build's headers.
     let refusal = login_directory()?.join(REFUSAL_FILE);
     let server = parent_id().map(|id| id.to_string());
-    if headers.is_empty() {
+    let Some((headers, remedy)) = problem else {
         let age = || fs::metadata(&refusal).ok()?.modified().ok()?.elapsed().ok();
-        let is_recent = uri.contains(EVENTS_SERVICE) && age().is_some_and(|age| age < RETRIED_FOR);
+        let is_recent = is_for_events && age().is_some_and(|age| age < RETRIED_FOR);
         let was_refused = is_recent && fs::read_to_string(&refusal).ok() == server;
         ensure!(!was_refused, "Bazel still has another service's headers: run `bazel shutdown`");
         return Ok(());
-    }
+    };
     // The build is refused even if this fails.
     drop(server.map(|server| rewrite_file(&refusal, &server)));
-    bail!(
-        "Bazel may send {} to {}: first run `bazel shutdown`, then {}",
-        flags.list(&headers),
-        login.node,
-        flags.leftover_remedy()
-    )
+    bail!("Bazel may send {headers} to {}: first run `bazel shutdown`, then {remedy}", login.node)
 }
 
 fn find_headers(uri: &str, job: Option<SavedLogin>) -> anyhow::Result<Vec<(String, String)>> {

@@ -9,7 +9,10 @@ use crate::{
         rc_files::{RcFiles, RcOption},
         scope::is_general,
     },
-    node_client::saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
+    node_client::{
+        bazel_command::BazelCommand,
+        saved_login::{BAZELRC_FILE, SavedLogin, login_directory},
+    },
 };
 use base::text::printable;
 use std::{
@@ -239,7 +242,7 @@ impl<'a> ProjectFlags<'a> {
     /// The leftover headers that Bazel may send. Those of any `--config` count, because a
     /// credential helper does not learn a command's flags. A login of 1.1.0 has none, because it
     /// leaves the project's other services in use.
-    pub(super) fn sent_headers(&self) -> Vec<&RcOption> {
+    fn sent_headers(&self) -> Vec<&RcOption> {
         let is_current = |it: &RcOption| self.is_own(it) && !it.config.is_empty();
         if !self.files.options.iter().any(|it| is_current(it) && self.names_node(it)) {
             return Vec::new();
@@ -248,8 +251,27 @@ impl<'a> ProjectFlags<'a> {
         headers.filter(|it| !self.is_removed(it)).collect()
     }
 
+    /// The foreign headers that Bazel may send in a call to the event service or to another one,
+    /// and what to do about them.
+    pub(super) fn header_problem(
+        &mut self,
+        command: Option<&BazelCommand>,
+        is_for_events: bool,
+    ) -> Option<(String, String)> {
+        let in_files = self.sent_headers();
+        if !in_files.is_empty() {
+            return Some((self.list(&in_files), self.leftover_remedy()));
+        }
+        self.files.add_command(command?);
+        let mut passed = self.sent_headers();
+        passed.retain(|it| (it.name == "bes_header") == is_for_events);
+        // Without another service, they are meant for the node or a proxy in front of it.
+        let remedy = "remove those flags, which may be meant for another service".to_owned();
+        (!passed.is_empty() && self.has_endpoint(false)).then(|| (self.list(&passed), remedy))
+    }
+
     /// What to do about leftovers that the login has not removed.
-    pub(super) fn leftover_remedy(&self) -> String {
+    fn leftover_remedy(&self) -> String {
         match self.foreign_policy() {
             Some(policy) => {
                 format!("remove those lines; no login can, beside {}", self.list(&[policy]))
@@ -266,7 +288,10 @@ impl<'a> ProjectFlags<'a> {
         let places = BTreeSet::from_iter(options.iter().map(|it| (&it.file, it.line, it.name)));
         let describe = |(file, line, name): &(&PathBuf, usize, &str)| {
             let file = file.strip_prefix(self.root).unwrap_or(file);
-            format!("--{name} ({}:{line})", printable(&file.to_string_lossy()))
+            match line {
+                0 => format!("--{name} (the command line)"),
+                _ => format!("--{name} ({}:{line})", printable(&file.to_string_lossy())),
+            }
         };
         let more =
             (places.len() > LISTED_MAX).then(|| format!("{} more", places.len() - LISTED_MAX));

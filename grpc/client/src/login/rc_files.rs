@@ -1,6 +1,9 @@
 //! Reads the rc files that Bazel reads in a workspace, and orders their options as Bazel does.
 
-use crate::{node_client::credentials::variable, system::System};
+use crate::{
+    node_client::{bazel_command::BazelCommand, credentials::variable},
+    system::System,
+};
 use std::{
     env,
     fs::File,
@@ -18,7 +21,7 @@ const PLATFORM_FLAG: &str = "enable_platform_specific_config";
 #[derive(Debug)]
 pub(super) struct RcOption {
     pub(super) file: PathBuf,
-    /// Where its line begins, from 1.
+    /// Where its line begins, from 1; 0 on the command line.
     pub(super) line: usize,
     pub(super) command: String,
     /// Empty outside a configuration.
@@ -89,6 +92,23 @@ impl RcFiles {
             return self
                 .add_file(&self.root.join(path.strip_prefix("%workspace%/").unwrap_or(path)));
         }
+        self.add_options(file, line, first, words);
+    }
+
+    /// Adds the flags of a running command, and its `--bazelrc` files.
+    pub(super) fn add_command(&mut self, command: &BazelCommand) {
+        let words = command.arguments();
+        for (at, word) in words.iter().enumerate() {
+            let separate = || words.get(at + 1).filter(|_| word == "--bazelrc").map(String::as_str);
+            if let Some(file) = word.strip_prefix("--bazelrc=").or_else(separate) {
+                self.add_file(&command.resolve(file));
+            }
+        }
+        self.add_options(Path::new(""), 0, "common", &words);
+    }
+
+    /// `first` is the first word of their line.
+    fn add_options(&mut self, file: &Path, line: usize, first: &str, words: &[String]) {
         let (command, config) = first.split_once(':').unwrap_or((first, ""));
         let command = if command == "always" { "common" } else { command };
         for (at, word) in words.iter().enumerate() {

@@ -1,8 +1,8 @@
 //! [`CiJob`]: the owner of a login that belongs to one checkout, so that jobs can share a runner.
 
-use crate::node_client::credentials::variable;
+use crate::node_client::{bazel_command::BazelCommand, credentials::variable};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, fs, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
@@ -46,22 +46,6 @@ fn job_variables() -> Variables {
     JOB_VARIABLES.iter().filter_map(read).filter(is_job_variable).collect()
 }
 
-/// Those of the Bazel command for which its server has started this process. Bazel notes the
-/// command's process in the lock file of its output base. `None` without Linux's /proc.
-fn job_variables_of_bazel_command() -> Option<Variables> {
-    let read = |path: String| Some(String::from_utf8_lossy(&fs::read(path).ok()?).into_owned());
-    let status = read("/proc/self/status".to_owned())?;
-    let server = status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim();
-    let words = read(format!("/proc/{server}/cmdline"))?;
-    let output_base = words.split('\0').find_map(|word| word.strip_prefix("--output_base="))?;
-    let lock = read(format!("{output_base}/lock"))?;
-    let command: u32 = lock.lines().find_map(|line| line.strip_prefix("pid="))?.parse().ok()?;
-    let environment = read(format!("/proc/{command}/environ"))?;
-    let pairs = environment.split('\0').filter_map(|pair| pair.split_once('='));
-    let pairs = pairs.map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
-    Some(pairs.filter(|pair| !pair.1.is_empty() && is_job_variable(pair)).collect())
-}
-
 impl CiJob {
     pub(crate) fn current(checkout: PathBuf) -> Self {
         Self { checkout, variables: job_variables() }
@@ -84,7 +68,8 @@ impl CiJob {
 
     /// Whether the Bazel command that this credential helper serves certainly belongs to another.
     pub(crate) fn is_other_than_bazel_command(&self) -> bool {
-        job_variables_of_bazel_command().is_some_and(|variables| self.differs_from(&variables))
+        let all = BazelCommand::find().into_iter().flat_map(|command| command.variables());
+        self.differs_from(&all.filter(|pair| !pair.1.is_empty() && is_job_variable(pair)).collect())
     }
 
     /// A job's containers may lack variables.

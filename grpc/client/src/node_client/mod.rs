@@ -1,6 +1,7 @@
 //! The client of all commands that call a running node. Responses go to a terminal and to files, so
 //! text from the node is made printable first.
 
+pub(crate) mod bazel_command;
 pub mod capabilities;
 pub(crate) mod checkout_file;
 pub(crate) mod ci_job;
