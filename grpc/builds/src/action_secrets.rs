@@ -16,7 +16,7 @@ use base::digest::{Digest, digest_from_proto};
 use cache::Access;
 use proto::{
     bounded::decode,
-    node::{BuildAction, CallFilter},
+    node::{BuildAction, BuildSummary, CallFilter},
     reapi::Action,
 };
 use reports::{
@@ -46,8 +46,8 @@ pub(crate) struct ShownActions {
     /// All actions of this target; may be empty.
     pub target: String,
     pub has_failures: bool,
-    /// The hits and misses that Bazel has counted, once it has.
-    pub lookups: Option<[u64; 2]>,
+    /// The hits, misses and remote executions that Bazel has counted, once it has.
+    pub counts: Option<[u64; 3]>,
     /// Whether the console has the logs of passed tests.
     pub has_all_logs: bool,
     /// The tests among all these that were cached, by their [`test_key`]. `None` if not known.
@@ -93,10 +93,13 @@ pub(crate) fn test_key(label: &str) -> String {
     label_parts(label).join(" ")
 }
 
-/// Whether a build's records have the hits and misses that its events count, if any.
-fn has_lookups(builds: &[RecordedBuild], lookups: Option<[u64; 2]>) -> bool {
-    let counts = builds.first().and_then(|build| build.summary.counts.clone()).unwrap_or_default();
-    lookups.is_none_or(|[hits, misses]| counts.hits >= hits && counts.misses >= misses)
+/// Whether a build's records are known to have all that its events count. A node may have recorded
+/// a miss, and have lost the execution that followed.
+fn has_counted_calls(recorded: Option<&BuildSummary>, counted: Option<[u64; 3]>) -> bool {
+    let counts = recorded.and_then(|summary| summary.counts.clone()).unwrap_or_default();
+    let executions = recorded.iter().flat_map(|it| &it.pools).map(|pool| pool.executions).sum();
+    let recorded = [counts.hits, counts.misses, executions];
+    counted.is_some_and(|counted| recorded.iter().zip(counted).all(|(own, count)| *own >= count))
 }
 
 impl BuildContext {
@@ -118,7 +121,8 @@ impl BuildContext {
             let builds = reader.builds(filter, 1);
             // A node may have failed before it replicated its record of the build.
             let mut is_complete = builds.as_ref().is_ok_and(|builds| {
-                reader.gaps().is_empty() || !needs_all && has_lookups(builds, shown.lookups)
+                let recorded = builds.first().map(|build| &build.summary);
+                reader.gaps().is_empty() || !needs_all && has_counted_calls(recorded, shown.counts)
             });
             let has_calls = !builds.as_ref().is_ok_and(Vec::is_empty);
             let found = ActionSecrets { secrets, ..ActionSecrets::default() };
@@ -245,5 +249,28 @@ impl Search {
         }
         secrets.update_searcher(self.found.secrets.pieces.len());
         Some(secrets)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::node::{BuildCounts, PoolUsage};
+
+    #[test]
+    fn records_are_whole_only_if_they_have_all_that_bazel_has_counted() {
+        let recorded = BuildSummary {
+            counts: Some(BuildCounts { hits: 1, misses: 3, ..BuildCounts::default() }),
+            pools: vec![PoolUsage { executions: 2, ..PoolUsage::default() }],
+            ..BuildSummary::default()
+        };
+        for (counted, is_whole) in [
+            (Some([1, 3, 2]), true),
+            (Some([2, 3, 2]), false),
+            (Some([1, 3, 3]), false),
+            (None, false),
+        ] {
+            assert_eq!(has_counted_calls(Some(&recorded), counted), is_whole, "{counted:?}");
+        }
     }
 }

@@ -140,11 +140,14 @@ impl BuildContext {
                 }
             };
             let _ = tokio::time::timeout(COLLECT_INTERVAL, collect_when_due).await;
-            self.with_recorder(Recorder::save_due).await;
-            if check.as_ref().is_none_or(JoinHandle::is_finished) {
-                let printed = self.with_recorder(Recorder::take_printed).await;
-                let printed = Some(printed).filter(|builds| !builds.is_empty());
-                check = printed.map(|builds| tokio::spawn(self.clone().check_printed(builds)));
+            let may_check = check.as_ref().is_none_or(JoinHandle::is_finished);
+            let save = move |recorder: &Recorder| {
+                recorder.save_due();
+                if may_check { recorder.take_printed() } else { Vec::new() }
+            };
+            let printed = self.with_recorder(save).await;
+            if !printed.is_empty() {
+                check = Some(tokio::spawn(self.clone().check_printed(printed)));
             }
         }
     }

@@ -5,7 +5,11 @@ use bench::GeneratedBuild;
 use futures_util::{StreamExt, stream};
 use proto::{
     any::any,
-    bep::{self, build_event::Payload},
+    bep::{
+        self,
+        build_event::Payload,
+        build_event_id::{Id, ProgressId},
+    },
     bes::{build_event::Event, publish_build_event_client::PublishBuildEventClient},
     node::{
         GetHistoryRequest, GetInvocationRequest, GetTrendsRequest, InvocationFilter,
@@ -143,6 +147,28 @@ async fn a_stream_resumes_anywhere_after_a_crash_and_repeated_events_count_once(
         builds.assert_same(&id, "whole").await;
     }
     assert_eq!(builds.summary("whole").await.status(), Status::Succeeded);
+}
+
+#[tokio::test]
+async fn console_output_that_has_come_too_early_is_stored_before_it_is_acknowledged() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, builds) = start_cache(directory.path(), &[]);
+    let mut requests: Vec<_> = build("early").requests().take(4).collect();
+    for (request, opaque_count) in requests[1..].iter_mut().zip([0, 3, 2]) {
+        let id = Some(Id::Progress(ProgressId { opaque_count }));
+        let progress = bep::Progress { stderr: format!("{opaque_count}\n"), stdout: String::new() };
+        let payload = Some(Payload::Progress(progress));
+        let event = any(&bep::BuildEvent { id: Some(bep::BuildEventId { id }), payload });
+        let ordered = request.ordered_build_event.as_mut().unwrap();
+        ordered.event.as_mut().unwrap().event = Some(Event::BazelEvent(event));
+    }
+    let mut client = PublishBuildEventClient::new(builds.channel);
+    let stream = stream::iter(requests).chain(stream::pending());
+    let mut responses = client.publish_build_tool_event_stream(stream).await.unwrap().into_inner();
+    while responses.message().await.unwrap().unwrap().sequence_number < 4 {}
+    node.kill();
+    let (_node, builds) = start_cache(directory.path(), &[]);
+    assert_eq!(builds.console("early").await, "0\n2\n3\n");
 }
 
 #[tokio::test]

@@ -61,6 +61,7 @@ impl ActionEnd {
         let metadata = result.execution_metadata.as_ref();
         let stages = metadata.map(|times| Timestamps::from_metadata(times).stage_durations());
         let queue_time = stages.as_ref().and_then(|stages| stages[0]).unwrap_or_default();
+        let command_time = stages.as_ref().and_then(|stages| stages[2]);
         let usage = metadata.and_then(usage_from_metadata).unwrap_or_default();
         // The first stage is the queue. A client may send any times, and a sum would panic.
         let stages = stages.iter().flat_map(|stages| &stages[1..]).flatten().copied();
@@ -71,7 +72,7 @@ impl ActionEnd {
         let outputs = outputs.filter_map(|one| digest_from_proto(action.function(), one.as_ref()));
         let outputs = outputs.filter(|output| !output.is_empty());
         let cpu_microseconds = usage.user_microseconds.saturating_add(usage.system_microseconds);
-        let cpu_millis = cpu_microseconds / millis(run_time).max(1);
+        let cpu_millis = cpu_microseconds / millis(command_time.unwrap_or(run_time)).max(1);
         Self {
             action,
             is_refused: false,
@@ -105,7 +106,7 @@ impl ActionEnd {
 mod tests {
     use super::*;
     use prost_types::Timestamp;
-    use proto::reapi::ExecutedActionMetadata;
+    use proto::{any::any, node::ActionUsage, reapi::ExecutedActionMetadata};
 
     #[test]
     fn impossible_times_of_a_client_do_no_harm() {
@@ -123,5 +124,21 @@ mod tests {
         let result = ActionResult { execution_metadata: Some(times), ..ActionResult::default() };
         let ended = ActionEnd::with_result(Digest::of(b"x"), &result);
         assert_eq!(ended.run_time, Duration::MAX);
+    }
+
+    #[test]
+    fn slow_staging_does_not_lower_the_cpus_that_an_action_needs() {
+        let at = |seconds| Some(Timestamp { seconds, nanos: 0 });
+        let usage = ActionUsage { user_microseconds: 4_000_000, ..ActionUsage::default() };
+        let times = ExecutedActionMetadata {
+            input_fetch_start_timestamp: at(1),
+            input_fetch_completed_timestamp: at(9),
+            execution_start_timestamp: at(9),
+            execution_completed_timestamp: at(10),
+            auxiliary_metadata: vec![any(&usage)],
+            ..ExecutedActionMetadata::default()
+        };
+        let result = ActionResult { execution_metadata: Some(times), ..ActionResult::default() };
+        assert_eq!(ActionEnd::with_result(Digest::of(b"x"), &result).cpu_millis, 4000);
     }
 }

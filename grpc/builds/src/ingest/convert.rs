@@ -6,7 +6,6 @@ use crate::ingest::{
     command_line::{
         is_starlark_flag, join_values, restart_reason, starlark_flags, typed_arguments,
     },
-    console_facts::{discard_cause, runner_counts, test_count},
     fields::{
         DETAIL_BYTES_MAX, NAME_BYTES_MAX, detail, duration_ms, known_keys, name, shorten, time_ms,
     },
@@ -30,8 +29,6 @@ use reports::{
 use std::hash::BuildHasher;
 
 const MESSAGE_BYTES_MAX: usize = 8192;
-/// Of one progress event, only so many bytes at the end are kept. Bazel sends up to 1 MiB.
-const CONSOLE_BYTES_MAX: usize = 8 << 20;
 const OPTIONS_MAX: usize = 500;
 const RUNNERS_MAX: usize = 12;
 /// Outputs of a test attempt besides its log and XML file, and file sets of a target.
@@ -55,9 +52,9 @@ pub(super) struct StreamFacts {
     arguments: Option<Vec<String>>,
     /// The stored options, until the Starlark flags are known.
     options: Option<OptionList>,
-    progress: ProgressOrder,
+    pub progress: ProgressOrder,
     /// Of stderr and stdout.
-    consoles: [ConsoleState; 2],
+    pub consoles: [ConsoleState; 2],
     /// Hashes of the messages so far. Each target repeats that of its failed dependency.
     failure_messages: HashSet<u64>,
     hasher: RandomState,
@@ -75,17 +72,7 @@ pub(super) struct Converted<'a> {
     pub events: Vec<StoredEvent>,
     /// Files that should last as long as the invocation.
     pub files_to_keep: Vec<InvocationFile>,
-    facts: &'a mut StreamFacts,
-}
-
-/// The rest of the console log, when a stream has ended.
-pub(super) fn finish(facts: &mut StreamFacts) -> Vec<StoredEvent> {
-    let waiting = facts.progress.finish();
-    let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
-    out.add_progress(&waiting);
-    let rests = out.facts.consoles.each_mut().map(|console| std::mem::take(&mut console.held_back));
-    out.add_redacted_console(rests.concat());
-    out.events
+    pub facts: &'a mut StreamFacts,
 }
 
 pub(super) fn convert(event: bep::BuildEvent, facts: &mut StreamFacts) -> Converted<'_> {
@@ -161,11 +148,11 @@ pub(super) fn remote_instance_name(event: &bep::BuildEvent) -> Option<String> {
 }
 
 impl Converted<'_> {
-    fn add(&mut self, content: Content) {
+    pub(super) fn add(&mut self, content: Content) {
         self.add_with_data(content, Vec::new());
     }
 
-    fn add_with_data(&mut self, content: Content, data: Vec<u8>) {
+    pub(super) fn add_with_data(&mut self, content: Content, data: Vec<u8>) {
         self.events.push(StoredEvent {
             content: Some(content),
             data: data.into(),
@@ -173,7 +160,7 @@ impl Converted<'_> {
         });
     }
 
-    fn add_details(&mut self, details: InvocationDetails) {
+    pub(super) fn add_details(&mut self, details: InvocationDetails) {
         self.add(Content::Details(details));
     }
 
@@ -323,48 +310,10 @@ impl Converted<'_> {
         }
     }
 
-    fn add_runners<'a>(&mut self, counts: impl Iterator<Item = (&'a str, u64)>) {
+    pub(super) fn add_runners<'a>(&mut self, counts: impl Iterator<Item = (&'a str, u64)>) {
         let counts = counts.filter(|(name, _)| *name != "total").take(RUNNERS_MAX);
         let runners = counts.map(|(name, count)| RunnerCount { name: shorten(name, 40), count });
         self.add_details(InvocationDetails { runners: runners.collect(), ..Default::default() });
-    }
-
-    fn add_progress(&mut self, events: &[bep::Progress]) {
-        for progress in events {
-            self.add_console(0, &progress.stderr);
-            self.add_console(1, &progress.stdout);
-        }
-    }
-
-    fn add_console(&mut self, stream: usize, text: &str) {
-        if text.is_empty() {
-            return;
-        }
-        if let Some(counts) = runner_counts(text) {
-            self.add_runners(counts);
-        }
-        if let Some(test_count) = test_count(text) {
-            self.add_details(InvocationDetails { test_count, ..Default::default() });
-        }
-        if let Some(cause) = discard_cause(text) {
-            let discarded_analysis = detail(&self.facts.secrets.redact(cause));
-            self.add_details(InvocationDetails { discarded_analysis, ..Default::default() });
-        }
-        let StreamFacts { secrets, consoles, .. } = &mut *self.facts;
-        let text = secrets.redact_next(&mut consoles[stream], text);
-        self.add_redacted_console(text);
-    }
-
-    fn add_redacted_console(&mut self, text: String) {
-        let mut text = text.into_bytes();
-        if text.is_empty() {
-            return;
-        }
-        if text.len() > CONSOLE_BYTES_MAX {
-            text.drain(..text.len() - CONSOLE_BYTES_MAX);
-            self.add(Content::Dropped(1));
-        }
-        self.add_with_data(Content::Console(true), text);
     }
 
     fn add_aborted(&mut self, aborted: &bep::Aborted, id: &Id) {

@@ -2,12 +2,14 @@
 //!
 //! 1. The first event decides the instance: `--bes_instance_name`, else `--remote_instance_name`.
 //! 2. Events are converted and collected until the batch is large or old, or the stream ends.
+//!    While console output waits for an earlier event, the batch may get twice as large or old.
 //! 3. Logs of failures and the profile are copied from the CAS into the batch.
 //! 4. The batch is appended to the replicas, and then its events are acknowledged. If no node
 //!    stores it, they are acknowledged too and counted as dropped: a page must not fail a build.
 
 mod ci;
 mod command_line;
+mod console;
 mod console_facts;
 mod convert;
 pub(crate) mod fields;
@@ -17,7 +19,7 @@ mod resumed;
 use crate::{
     BuildContext,
     events::limits::{drop_events, is_about_failure},
-    ingest::convert::{Converted, StreamFacts, convert, finish, remote_instance_name},
+    ingest::convert::{Converted, StreamFacts, convert, remote_instance_name},
     nodes::Node,
     now_ms,
     store::Key,
@@ -155,6 +157,8 @@ struct Ingest {
     due: Instant,
     /// Whether the last batch was stored for its age.
     is_trickling: bool,
+    /// Whether the batch was due while console output waited.
+    is_postponed: bool,
     /// Acknowledged events that no node has stored, which the next batch reports.
     lost: Option<SequenceRange>,
     failed_replicas: Vec<(Node, Instant)>,
@@ -217,6 +221,7 @@ impl Ingest {
             batch_bytes: 0,
             due: Instant::now() + HEARTBEAT_INTERVAL,
             is_trickling: false,
+            is_postponed: false,
             lost: None,
             failed_replicas: Vec::new(),
             kept_files: HashSet::default(),
@@ -277,7 +282,6 @@ impl Ingest {
         let count = range.last - range.first + 1;
         match ordered.event.and_then(|event| event.event) {
             Some(Event::ComponentStreamFinished(_)) => {
-                finish(&mut self.facts).into_iter().for_each(|event| self.push(sequence, event));
                 self.flush(StreamState::Complete).await;
             }
             Some(Event::BazelEvent(any)) => {
@@ -287,7 +291,10 @@ impl Ingest {
             }
             None => {}
         }
-        if self.batch_bytes >= BATCH_BYTES || count >= BATCH_EVENTS {
+        let factor: u8 = if self.facts.progress.is_waiting() { 2 } else { 1 };
+        if self.batch_bytes >= usize::from(factor) * BATCH_BYTES
+            || count >= u64::from(factor) * BATCH_EVENTS
+        {
             self.flush(StreamState::Open).await;
         }
         Ok(())
@@ -367,6 +374,10 @@ impl Ingest {
     }
 
     async fn flush_when_due(&mut self) {
+        if self.facts.progress.is_waiting() && !std::mem::replace(&mut self.is_postponed, true) {
+            self.due = Instant::now() + BATCH_AGE;
+            return;
+        }
         let has_events = self.batch.range.is_some();
         // A trickle that has ended needs no heartbeat yet.
         if has_events || !self.is_trickling {
@@ -384,6 +395,12 @@ impl Ingest {
 
     /// Stores the batch, and acknowledges its events.
     async fn flush(&mut self, state: StreamState) {
+        if let Some(SequenceRange { last, .. }) = self.batch.range {
+            // The client does not send an acknowledged event again.
+            let waiting = console::release(&mut self.facts, state == StreamState::Complete);
+            waiting.into_iter().for_each(|event| self.push(last, event));
+        }
+        self.is_postponed = false;
         let mut batch = std::mem::take(&mut self.batch);
         let acknowledged = batch.range;
         if self.full_stream.is_none() {

@@ -34,8 +34,13 @@ impl ProgressOrder {
         ready
     }
 
-    /// The events that still wait when the stream ends.
-    pub(super) fn finish(&mut self) -> Vec<Progress> {
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Gives up the missing events, and returns those that have waited for them.
+    pub(super) fn release(&mut self) -> Vec<Progress> {
+        self.next = self.waiting.keys().last().map(|last| last.saturating_add(1)).or(self.next);
         std::mem::take(&mut self.waiting).into_values().collect()
     }
 }
@@ -58,7 +63,7 @@ mod tests {
                 |number: &i32| Progress { stdout: number.to_string(), ..Progress::default() };
             let mut all = Vec::from_iter(sent.iter().flat_map(|it| order.add(*it, event(it))));
             assert_eq!(all.len() + waiting, sent.len(), "{sent:?}");
-            all.extend(order.finish());
+            all.extend(order.release());
             assert_eq!(all, Vec::from_iter(expected.iter().map(event)));
         }
     }

@@ -102,11 +102,16 @@ impl MaskedBuild {
         let summary = summary.clone().unwrap_or_default();
         let test_output = last_value(options, "--test_output=");
         let has_all_logs = *are_options_cut || matches!(test_output, Some("all" | "streamed"));
+        let runners = &details(&summary).runners;
+        let remote = runners.iter().find(|runner| runner.name == "remote").map_or(0, |it| it.count);
         ShownActions {
             target: self.target.clone(),
             has_failures: summary.status() != BuildStatus::Succeeded || summary.flaky_tests > 0,
-            lookups: (!details(&summary).runners.is_empty())
-                .then_some([summary.cache_hits, summary.cache_misses]),
+            counts: (!runners.is_empty()).then_some([
+                summary.cache_hits,
+                summary.cache_misses,
+                remote,
+            ]),
             has_all_logs,
             cached_tests: match has_all_logs {
                 true => self.find_cached_tests("").await,
