@@ -198,6 +198,21 @@ async fn a_run_gets_no_state_that_has_seen_another_file_at_a_path_that_it_makes(
 }
 
 #[tokio::test]
+async fn a_program_that_hides_an_interrupted_rename_gets_the_right_result() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let program = "import os, signal
+signal.signal(signal.SIGALRM, lambda *_: None); signal.setitimer(signal.ITIMER_REAL, 1e-4, 1e-4)
+open('/tmp/a', 'w'); renamed = 0
+for _ in range(20000):
+    try: os.rename('/tmp/a', '/tmp/a'); renamed += 1
+    except InterruptedError: pass
+signal.setitimer(signal.ITIMER_REAL, 0); print(renamed)";
+    let job = Job::new(&["/usr/bin/python3", "-c", program]).platform(&[RECYCLE]);
+    assert_eq!(node.client().await.stdout(&job).await, "20000\n");
+}
+
+#[tokio::test]
 async fn a_run_with_outputs_of_any_size_saves_its_state() {
     require_root!();
     let node = Node::temporary(&[]);
