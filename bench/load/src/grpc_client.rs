@@ -35,7 +35,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TIMED_MESSAGES_MAX: usize = 64;
 
 /// The RPC methods that are measured or needed to prepare.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RpcMethod {
     GetCapabilities,
     FindMissingBlobs,
@@ -371,14 +371,19 @@ fn call_error(method: RpcMethod, status: &Status) -> anyhow::Error {
     CallError { method, code: status.code(), message }.into()
 }
 
+/// The status with which the server has refused a call.
+pub(crate) fn code_of(error: &anyhow::Error) -> Option<Code> {
+    error.downcast_ref::<CallError>().map(|error| error.code)
+}
+
 /// Whether a call failed because the server does not have its method.
 pub(crate) fn is_unimplemented(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<CallError>().is_some_and(|error| error.code == Code::Unimplemented)
+    code_of(error) == Some(Code::Unimplemented)
 }
 
 /// Whether a call failed because the server does not have what it names.
 pub fn is_not_found(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<CallError>().is_some_and(|error| error.code == Code::NotFound)
+    code_of(error) == Some(Code::NotFound)
 }
 
 /// A codec that leaves messages encoded.

@@ -18,6 +18,7 @@ pub mod numbers;
 pub mod operations;
 pub mod payload;
 pub mod process_stats;
+pub mod replay;
 pub mod report;
 pub mod request_loop;
 pub mod round;

@@ -235,7 +235,7 @@ pub fn encode_message(message: &impl Message) -> Bytes {
 
 /// Splits a blob into the messages of one ByteStream.Write. The payload is not copied: it follows
 /// the encoded rest of its message as field 10.
-fn write_frames(name: &str, pieces: &[Bytes], chunk_len: usize) -> Vec<UploadFrame> {
+pub(crate) fn write_frames(name: &str, pieces: &[Bytes], chunk_len: usize) -> Vec<UploadFrame> {
     const DATA_FIELD: u8 = (10 << 3) | 2;
     let total: usize = pieces.iter().map(Bytes::len).sum();
     let (mut frames, mut offset) = (Vec::new(), 0);

@@ -9,6 +9,7 @@ mod first_build;
 mod javascript;
 mod jvm;
 mod login;
+mod replay;
 mod single_sign_on;
 mod team;
 

@@ -1,6 +1,6 @@
-//! Draws latency over the offered rate: one chart for each row, with p50 and p99 of each server.
+//! Draws charts of lines on logarithmic axes, such as latency over the offered rate.
 
-use std::{fmt::Write as _, ops::Range};
+use std::fmt::Write as _;
 
 use crate::{
     curve::offered_rate,
@@ -17,44 +17,65 @@ const CHART_HEIGHT: f64 = 380.0;
 const LEFT: f64 = 80.0;
 const RIGHT: f64 = 910.0;
 
-/// Writing to a string can't fail, so those results are dropped.
+pub(crate) struct Chart {
+    pub(crate) title: String,
+    /// For the ticks of the horizontal and of the vertical axis.
+    pub(crate) labels: [fn(f64) -> String; 2],
+    /// For each server, the points of a solid line, and perhaps of a dashed one.
+    pub(crate) lines: Vec<Vec<Vec<(f64, f64)>>>,
+}
+
+/// One chart for each row, with p50 and p99 of each server.
 pub(crate) fn draw(comparisons: &[Comparison]) -> String {
     let Some(first) = comparisons.first() else { return String::new() };
-    let servers = first.servers.len().max(1);
-    let top = |row: usize| HEAD + row as f64 * CHART_HEIGHT;
-    let mut out = begin_picture(first, top(first.results.len() / servers));
-    for (row, results) in first.results.chunks(servers).enumerate() {
-        let title = format!("{}: p50 (solid) and p99 (dashed) by offered rate", results[0].row);
-        text(&mut out, (MARGIN, top(row) + 14.0), "", &title);
-        draw_chart(&mut out, comparisons, row * servers..(row + 1) * servers, top(row));
+    let servers = Vec::from_iter(first.servers.iter().map(|server| &*server.name));
+    let lines = |at: usize| {
+        let medians =
+            comparisons.iter().filter_map(|it| Some((offered_rate(it), it.results[at].median?)));
+        let points = medians.map(|(rate, median)| ((rate, median.p50_us), (rate, median.p99_us)));
+        <[Vec<_>; 2]>::from(points.unzip()).into()
+    };
+    let chart = |start: usize| Chart {
+        title: format!(
+            "{}: p50 (solid) and p99 (dashed) by offered rate",
+            first.results[start].row
+        ),
+        labels: [|rate| format!("{}/s", format_count(rate)), time_label],
+        lines: (start..start + servers.len()).map(lines).collect(),
+    };
+    let charts = Vec::from_iter((0..first.results.len()).step_by(servers.len().max(1)).map(chart));
+    draw_charts(&first.title(), &servers, &charts)
+}
+
+pub(crate) fn draw_charts(title: &str, servers: &[&str], charts: &[Chart]) -> String {
+    let top = |at: usize| HEAD + at as f64 * CHART_HEIGHT;
+    let mut out = begin_picture(title, servers, top(charts.len()));
+    for (at, chart) in charts.iter().enumerate() {
+        text(&mut out, (MARGIN, top(at) + 14.0), "", &chart.title);
+        draw_chart(&mut out, chart, top(at));
     }
     out + "</svg>\n"
 }
 
-fn draw_chart(out: &mut String, comparisons: &[Comparison], results: Range<usize>, top: f64) {
+/// Writing to a string can't fail, so those results are dropped.
+fn draw_chart(out: &mut String, chart: &Chart, top: f64) {
     let (top, bottom) = (top + 32.0, top + CHART_HEIGHT - 36.0);
-    let points = |at: usize| {
-        comparisons.iter().filter_map(move |one| {
-            let median = one.results[at].median?;
-            Some((offered_rate(one), [median.p50_us, median.p99_us]))
-        })
-    };
-    let rates = LogAxis::new(comparisons.iter().map(offered_rate), (LEFT, RIGHT));
-    let times = results.clone().flat_map(points).flat_map(|(_, times)| times);
-    let times = LogAxis::new(times, (bottom, top));
-    for (rate, x) in rates.ticks() {
+    let points = || chart.lines.iter().flatten().flatten();
+    let across = LogAxis::new(points().map(|point| point.0), (LEFT, RIGHT));
+    let up = LogAxis::new(points().map(|point| point.1), (bottom, top));
+    for (value, x) in across.ticks() {
         let _ = writeln!(out, r#"<path class="grid" d="M{x:.1} {top}V{bottom}"/>"#);
-        text(out, (x - 20.0, bottom + 18.0), "soft", &format!("{}/s", format_count(rate)));
+        text(out, (x - 20.0, bottom + 18.0), "soft", &chart.labels[0](value));
     }
-    for (micros, y) in times.ticks() {
+    for (value, y) in up.ticks() {
         let _ = writeln!(out, r#"<path class="grid" d="M{LEFT} {y:.1}H{RIGHT}"/>"#);
-        text(out, (MARGIN, y + 4.0), "soft", &time_label(micros));
+        text(out, (MARGIN, y + 4.0), "soft", &chart.labels[1](value));
     }
-    for (at, colour) in results.zip(COLOURS.iter().cycle()) {
-        for (percentile, dashes) in ["none", "6 4"].iter().enumerate() {
+    for (lines, colour) in chart.lines.iter().zip(COLOURS.iter().cycle()) {
+        for (points, dashes) in lines.iter().zip(["none", "6 4"]) {
             let mut line = String::new();
-            for (rate, micros) in points(at) {
-                let (x, y) = (rates.position(rate), times.position(micros[percentile]));
+            for point in points {
+                let (x, y) = (across.position(point.0), up.position(point.1));
                 let _ = write!(line, "{x:.1},{y:.1} ");
                 let _ = writeln!(out, r#"<circle cx="{x:.1}" cy="{y:.1}" r="3" fill="{colour}"/>"#);
             }

@@ -83,7 +83,8 @@ pub(crate) fn draw(comparison: &Comparison) -> String {
         .filter(|row| row.iter().any(|result| result.median.is_some()))
         .collect();
     let height = HEAD + rows.len() as f64 * (servers as f64 * LINE + GAP) + MARGIN;
-    let mut out = begin_picture(comparison, height);
+    let names = Vec::from_iter(comparison.servers.iter().map(|server| &*server.name));
+    let mut out = begin_picture(&comparison.title(), &names, height);
     let medians = rows.iter().flat_map(|row| row.iter()).filter_map(|result| result.median);
     let limits = rows.iter().filter_map(|row| row[0].limit).map(|limit| limit.time_us);
     let times = medians.flat_map(|median| [median.p50_us, median.p999_us]).chain(limits);
@@ -98,16 +99,21 @@ pub(crate) fn draw(comparison: &Comparison) -> String {
     out
 }
 
+impl Comparison {
+    pub(super) fn title(&self) -> String {
+        format!("{} UTC, {}", self.started_at, self.machine)
+    }
+}
+
 /// The title and the names of the servers.
-pub(super) fn begin_picture(comparison: &Comparison, height: f64) -> String {
+pub(super) fn begin_picture(title: &str, servers: &[&str], height: f64) -> String {
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" \
          width=\"{WIDTH}\" height=\"{height}\" role=\"img\">\n{STYLE}\
          <rect class=\"paper\" width=\"{WIDTH}\" height=\"{height}\"/>\n"
     );
-    let title = format!("{} UTC, {}", comparison.started_at, comparison.machine);
-    text(&mut out, (MARGIN, 22.0), "title", &title);
-    draw_servers(&mut out, comparison);
+    text(&mut out, (MARGIN, 22.0), "title", title);
+    draw_servers(&mut out, servers);
     out
 }
 
@@ -115,16 +121,16 @@ pub(super) fn time_label(micros: f64) -> String {
     format_micros(micros).replace(".00", "").replace(".0", "")
 }
 
-fn draw_servers(out: &mut String, comparison: &Comparison) {
+fn draw_servers(out: &mut String, servers: &[&str]) {
     let mut x = MARGIN;
-    for (server, colour) in comparison.servers.iter().zip(COLOURS.iter().cycle()) {
+    for (server, colour) in servers.iter().zip(COLOURS.iter().cycle()) {
         let _ = writeln!(
             out,
             "<rect x=\"{x:.0}\" y=\"34\" width=\"10\" height=\"10\" fill=\"{colour}\"/>"
         );
-        text(out, (x + 15.0, 43.0), "", &server.name);
+        text(out, (x + 15.0, 43.0), "", server);
         // The width of a letter is about 7 pixels.
-        x += 35.0 + 7.0 * server.name.chars().count() as f64;
+        x += 35.0 + 7.0 * server.chars().count() as f64;
     }
 }
 

@@ -81,6 +81,22 @@ pub(crate) fn translate(
     Ok(Platform { properties })
 }
 
+/// Whether an action of this platform may ask any server for secrets or a network.
+#[must_use]
+pub fn reaches_outside(platform: Option<&Platform>) -> bool {
+    let is_outside = |Property { name, value }: &Property| {
+        let is_off = matches!(value.trim(), "" | "false") || parse_network(value) == Some(false);
+        let is_network = name.eq_ignore_ascii_case(NETWORK_PROPERTY);
+        !is_off && (is_network || name.to_lowercase().contains("secret"))
+    };
+    // One property that no node supports must not hide the meaning of the others.
+    platform.into_iter().flat_map(|platform| &platform.properties).any(|property| {
+        let alone = Platform { properties: vec![property.clone()] };
+        let native = translate(Some(&alone), |_| false).unwrap_or_default();
+        is_outside(property) || native.properties.iter().any(is_outside)
+    })
+}
+
 /// A native property whose name or value another server spells differently. `None` if the value
 /// means that the property is absent.
 fn with_native_spelling(

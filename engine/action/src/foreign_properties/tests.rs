@@ -132,3 +132,19 @@ fn malformed_values_and_contradictions_are_invalid() {
         assert!(why.contains(foreign.split_once('=').unwrap().0), "{why}");
     }
 }
+
+#[test]
+fn secrets_and_a_network_are_found_under_the_names_of_all_servers() {
+    for (properties, expected) in [
+        (&[("OSFamily", "linux"), ("network", "false"), ("env-secrets", "")][..], false),
+        (&[("dockerNetwork", "off"), ("block-network", "true")], false),
+        (&[("network", "if-allowed")], true),
+        (&[("block-network", "false")], true),
+        (&[("dockerNetwork", "bridge"), ("EstimatedCPU", "malformed")], true),
+        (&[("env-secrets", "KEY")], true),
+        (&[("include-secrets", "true")], true),
+    ] {
+        let platform = crate::for_tests::platform_of(properties);
+        assert_eq!(reaches_outside(Some(&platform)), expected, "{properties:?}");
+    }
+}

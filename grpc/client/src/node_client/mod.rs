@@ -121,7 +121,7 @@ pub struct NodeClient {
     pub address: String,
     pub instance: String,
     /// Reads and writes blobs.
-    pub(crate) blobs: ReapiClient,
+    pub blobs: ReapiClient,
     /// The connection for all other calls.
     pub connection: GrpcConnection,
 }
@@ -132,8 +132,13 @@ impl NodeClient {
     /// # Errors
     /// One line: the address is invalid, or a file can't be read.
     pub fn open(arguments: &NodeArguments) -> anyhow::Result<Self> {
+        Self::in_instance(arguments, arguments.instance_name())
+    }
+
+    /// As [`Self::open`], with another instance than that of the arguments.
+    pub fn in_instance(arguments: &NodeArguments, instance: String) -> anyhow::Result<Self> {
         let target = node_target(&arguments.node, &arguments.tls)?;
-        Ok(Self::of_target(&target, &arguments.node, arguments.instance_name()))
+        Ok(Self::of_target(&target, &arguments.node, instance))
     }
 
     pub(crate) fn of_target(target: &GrpcTarget, address: &str, instance: String) -> Self {
@@ -158,7 +163,7 @@ impl NodeClient {
     }
 
     /// Explains a failed transfer of blobs, whose error tells too little, by another call.
-    pub(crate) async fn explain_failure(&self, error: anyhow::Error) -> anyhow::Error {
+    pub async fn explain_failure(&self, error: anyhow::Error) -> anyhow::Error {
         let call = Capabilities::fetch(&self.connection, &self.instance);
         match call_with_timeout(&self.address, call).await {
             Ok(Err(status)) if let Some(remedy) = remedy(&self.address, &status) => {

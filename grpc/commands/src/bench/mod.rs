@@ -1,7 +1,11 @@
 //! `ringforge bench`: compares the servers that are named, or else measures a few rows of one node
-//! once. The uploaded blobs stay on the servers, and the output says so.
+//! once. The uploaded blobs stay on the servers, and the output says so. Its subcommands record and
+//! replay a real build.
 
 mod quick_look;
+mod record;
+mod recorder;
+mod replay;
 mod report;
 
 use base::text::hide_user;
@@ -22,11 +26,16 @@ const QUICK_SECONDS: u32 = 3;
 
 /// The arguments of `ringforge bench`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "With servers, prints a Markdown table per row and server: rate, \
+#[command(
+    after_help = "With servers, prints a Markdown table per row and server: rate, \
     percentiles, CPU time of local servers, and efficiency relative to the machine's limits. \
     Otherwise, measures six rows on --node once.\n\
-    Uploaded blobs stay in the cache until they are evicted.")]
+    Uploaded blobs stay in the cache until they are evicted.",
+    args_conflicts_with_subcommands = true
+)]
 pub(crate) struct BenchArguments {
+    #[command(subcommand)]
+    command: Option<BenchCommand>,
     /// REAPI servers to compare: addresses as for --node, optionally prefixed with NAME= for the
     /// table
     #[arg(value_name = "[NAME=]SERVER", conflicts_with_all = ["node", "clients"])]
@@ -47,6 +56,14 @@ pub(crate) struct BenchArguments {
     pub(crate) comparison: ComparisonOptions,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum BenchCommand {
+    /// Record a remotely executed build into a directory
+    Record(record::RecordArguments),
+    /// Replay a recorded build on any REAPI servers
+    Replay(replay::ReplayArguments),
+}
+
 impl BenchArguments {
     /// Seconds for each row of the quick look.
     pub(crate) fn quick_seconds(&self) -> u32 {
@@ -60,22 +77,19 @@ impl BenchArguments {
 /// One line: the node can't be reached, or is no such node.
 pub(crate) fn run(arguments: &BenchArguments) -> anyhow::Result<ExitCode> {
     let runtime = node_client::new_runtime()?;
-    let succeeded = match arguments.servers.is_empty() {
-        true => runtime.block_on(quick_look::run(arguments))?,
-        false => runtime.block_on(compare_servers(arguments))?,
+    let succeeded = match &arguments.command {
+        Some(BenchCommand::Record(own)) => runtime.block_on(record::record(own)).map(|()| true)?,
+        Some(BenchCommand::Replay(own)) => runtime.block_on(replay::run(own))?,
+        None if arguments.servers.is_empty() => runtime.block_on(quick_look::run(arguments))?,
+        None => runtime.block_on(compare_servers(arguments))?,
     };
     Ok(if succeeded { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Compares servers and prints the result; false if a row failed.
 async fn compare_servers(arguments: &BenchArguments) -> anyhow::Result<bool> {
-    let servers = arguments.servers.iter().map(|text| -> anyhow::Result<NamedServer> {
-        let (name, address) = split_name(text);
-        let server = server_to_measure(address, &arguments.node)?;
-        Ok(NamedServer { name: name.map_or_else(|| hide_user(address), str::to_owned), server })
-    });
     let plan = ComparisonPlan {
-        servers: servers.collect::<anyhow::Result<_>>()?,
+        servers: named_servers(&arguments.servers, &arguments.node)?,
         default_rows: ROWS,
         seconds: arguments.seconds.map(f64::from),
         time_max: arguments.seconds.is_none().then_some(TIME_MAX),
@@ -89,6 +103,15 @@ async fn compare_servers(arguments: &BenchArguments) -> anyhow::Result<bool> {
     let text = if arguments.json { comparison.json()? + "\n" } else { comparison.table() };
     output::print_text(&text)?;
     Ok(comparison.is_complete())
+}
+
+fn named_servers(texts: &[String], node: &NodeArguments) -> anyhow::Result<Vec<NamedServer>> {
+    let named = |text: &String| {
+        let (name, address) = split_name(text);
+        let server = server_to_measure(address, node)?;
+        Ok(NamedServer { name: name.map_or_else(|| hide_user(address), str::to_owned), server })
+    };
+    texts.iter().map(named).collect()
 }
 
 /// A server, with the instance name and the identity of the caller.

@@ -4,7 +4,7 @@
 
 use crate::{
     explain::logs::execution_log::{
-        EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
+        EntryId, ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, RemoteRun, file_text,
     },
     terminal::repair_utf8,
 };
@@ -135,6 +135,8 @@ struct Spawn {
     mnemonic: String,
     #[prost(int32, tag = "9")]
     exit_code: i32,
+    #[prost(string, tag = "11")]
+    runner: String,
     #[prost(bool, tag = "12")]
     cache_hit: bool,
     #[prost(bool, tag = "14")]
@@ -275,11 +277,13 @@ impl LogReader<'_> {
         }
         outputs.sort();
         let platform = spawn.platform.as_ref().map_or(&[][..], |platform| &platform.properties);
+        let Digest { hash, size_bytes } = spawn.digest.clone().unwrap_or_default();
         let action = LoggedAction {
             mnemonic: self.texts.share(&spawn.mnemonic),
             label: self.texts.share(&spawn.label),
             progress: String::new(),
-            hash: spawn.digest.clone().unwrap_or_default().hash,
+            remote: RemoteRun::new(&spawn.runner, &hash, size_bytes, spawn.exit_code),
+            hash,
             was_cached: spawn.cache_hit,
             is_cacheable: spawn.cacheable && spawn.remote_cacheable,
             has_failed: spawn.exit_code != 0,

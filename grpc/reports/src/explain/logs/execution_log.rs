@@ -76,6 +76,8 @@ pub struct LoggedAction {
     pub(crate) progress: String,
     /// The hash of its Action. Only compact logs have it, for actions that may be cached.
     pub hash: String,
+    /// `None` unless a remote executor has run it.
+    pub remote: Option<Box<RemoteRun>>,
     pub(crate) was_cached: bool,
     pub(crate) is_cacheable: bool,
     pub(crate) has_failed: bool,
@@ -87,6 +89,25 @@ pub struct LoggedAction {
     pub(crate) outputs: Vec<Rc<str>>,
     pub inputs: EntryId,
     pub produced: EntryId,
+}
+
+/// The digest of an Action, and how its execution has ended.
+pub struct RemoteRun {
+    pub hash: String,
+    pub size_bytes: i64,
+    pub exit_code: i32,
+}
+
+impl RemoteRun {
+    pub(super) fn new(
+        runner: &str,
+        hash: &str,
+        size_bytes: i64,
+        exit_code: i32,
+    ) -> Option<Box<Self>> {
+        (runner == "remote" && size_bytes > 0)
+            .then(|| Box::new(Self { hash: hash.to_owned(), size_bytes, exit_code }))
+    }
 }
 
 #[derive(Deserialize, prost::Message)]
@@ -182,7 +203,7 @@ impl ExecutionLog {
         self.by_output.extend(log.map(|log| (log.into(), place)));
         let (produced, visited) = self.files_in(action.produced);
         let texts = action.arguments.len() + 2 * (action.environment.len() + action.platform.len());
-        self.bytes += 2 * size_of_val(&action) + action.hash.len() + texts * size_of::<Rc<str>>();
+        self.bytes += 2 * (size_of_val(&action) + action.hash.len()) + texts * size_of::<Rc<str>>();
         self.bytes += visited * ENTRY_BYTES;
         for (path, content) in produced {
             self.bytes += path.len();

@@ -2,7 +2,7 @@
 //! without commas between them (Bazel, `spawn.proto`).
 
 use crate::explain::logs::execution_log::{
-    ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, file_text,
+    ExecutionLog, LogTexts, LoggedAction, NameAndValue, Platform, RemoteRun, file_text,
 };
 use serde::Deserialize;
 use serde_json::Value;
@@ -26,6 +26,8 @@ struct SpawnExec {
     cacheable: Option<bool>,
     remote_cacheable: Option<bool>,
     exit_code: i32,
+    runner: String,
+    digest: LoggedDigest,
     timeout_millis: Value,
 }
 
@@ -80,6 +82,12 @@ pub(super) fn read(reader: impl Read, texts: &mut LogTexts) -> io::Result<Execut
             label: texts.share(&spawn.target_label),
             progress: spawn.progress_message,
             hash: String::new(),
+            remote: RemoteRun::new(
+                &spawn.runner,
+                &spawn.digest.hash,
+                number(&spawn.digest.size_bytes),
+                spawn.exit_code,
+            ),
             was_cached: spawn.cache_hit,
             is_cacheable: ![spawn.cacheable, spawn.remote_cacheable].contains(&Some(false)),
             has_failed: spawn.exit_code != 0,

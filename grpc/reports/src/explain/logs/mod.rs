@@ -53,7 +53,11 @@ pub fn explain([old, new]: [&Path; 2], target: &str) -> io::Result<BuildExplanat
     Ok(BuildExplanation { subject, ..explanation })
 }
 
-fn read_log(path: &Path, texts: &mut LogTexts) -> io::Result<ExecutionLog> {
+/// Reads a log in either format.
+///
+/// # Errors
+/// One line: the file can't be read, or is no log.
+pub fn read_log(path: &Path, texts: &mut LogTexts) -> io::Result<ExecutionLog> {
     let name = path.display();
     let file = File::open(path).map_err(|error| io::Error::other(format!("{name}: {error}")))?;
     ExecutionLog::read(BufReader::new(file), texts).map_err(|error| {

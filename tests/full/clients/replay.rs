@@ -1,0 +1,94 @@
+//! `ringforge bench record` and `replay`, with a build of real Bazel.
+
+use crate::clients::bazel_9;
+use ringforge_tests::{
+    assert_contains,
+    cache_servers::find_installed_program,
+    docs::{Page, Shell},
+    require_root, skip,
+};
+use serde_json::{Value, json};
+use std::fs;
+
+/// A chain through a large file and a directory, whose last output is never the same.
+const BUILD: &str = r#"
+load(":rules.bzl", "shell")
+shell(name = "large", src = "in.txt", command = "(seq 1000000; cat $2) >$1")
+shell(name = "tree", src = ":large", command = "split -n 5 $2 $1/", is_directory = True)
+shell(name = "end", src = ":tree", command = "cat $2/* | tail -n 1 - /proc/uptime >$1")
+shell(name = "online", src = "in.txt", command = "tac $2 $2 >$1",
+    exec_properties = {"network": "if-allowed"})
+shell(name = "failing", src = "in.txt", command = "exit 3", tags = ["manual"])
+"#;
+const SERVERS: &str = r#"
+trap 'echo "failed: $BASH_COMMAND"' ERR
+serve() {
+  RINGFORGE__SERVER__LISTEN=127.0.0.1:$1 RINGFORGE__METRICS__LISTEN=127.0.0.1:1$1 \
+    RINGFORGE__EXECUTION__ENABLED=$2 RINGFORGE__STORE__DIRECTORY=~/data-$1 \
+    RINGFORGE__EXECUTION__SLOTS=2 RINGFORGE__SANDBOX__UID_FIRST=9${1}00 ringforge serve >log-$1 2>&1 &
+  wait_for log-$1
+}
+serve 8980 true; serve 9092 true; serve 9093 false; cd work
+echo build --remote_executor=grpc://127.0.0.1:8980 >>.bazelrc
+"#;
+const MORE: &str = r#"
+replay() { ringforge bench replay ~/$1 127.0.0.1:$2 --json "${@:4}" >~/$3.json; }
+replay recording 9093 cache; replay recording 9092 all --all-actions
+bazel clean; bazel build //... --remote_executor=grpc://127.0.0.1:9092 2>&1 | grep ', 4 remote\.'
+id=00000000-0000-4000-8000-000000000001
+bazel clean; ! bazel build -k //... //:failing --noremote_accept_cached --invocation_id=$id
+ringforge bench record ~/by-id --build $id; replay by-id 9092 failing
+fails() { if "$@"; then false; fi; }
+fails ringforge bench record ~/recording --log build.log
+fails ringforge bench record ~/evicted --log build.log --node 127.0.0.1:9093; test ! -e ~/evicted
+truncate -s -1 ~/by-id/blobs; fails replay by-id 9092 damaged
+"#;
+
+#[test]
+fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let shell = Shell::with_programs(&[bazel]);
+    let write = |name: &str, text: &str| shell.write(&format!("work/{name}"), text);
+    bazel_9::write_offline_workspace(write);
+    for (name, text) in [("MODULE.bazel", ""), ("BUILD", BUILD), ("in.txt", "a\nb\n")] {
+        write(name, text);
+    }
+    write(".bazelignore", "modules");
+    let guide = Page::read("docs/benchmark.md").code("Record and replay", "sh").concat();
+    let output = shell.run_in_own_network(&format!("{SERVERS}{guide}{MORE}"));
+    assert_contains(
+        &output,
+        &[
+            "Recorded 4 actions",
+            "It has your source code",
+            "| new | 4 | cached |",
+            "old, 1 ×, cold: it already had 100 % of the inputs",
+            "new, 1 ×, cold: 0 exit codes differ, and the outputs of 1 more actions",
+            "//:end: bazel-out/k8-fastbuild/bin/end.out",
+            "1 actions with secrets or a network",
+            "Recorded 5 actions",
+            "File exists",
+            "If it was evicted",
+            "is damaged: blob",
+        ],
+    );
+    assert!(!output.contains("new, 1 ×, cold: it already had"), "{output}");
+    let read = |name: &str| fs::read_to_string(shell.home().join(name)).unwrap();
+    assert_eq!(read("work/load.svg").matches("<circle").count(), 2 * 2 * 3);
+    // Hits and executions of the cold run, and of a cached one.
+    for (name, expected) in [
+        ("cache", [[0.0, 0.0], [3.0, 0.0]]),
+        ("all", [[0.0, 4.0], [4.0, 0.0]]),
+        ("failing", [[0.0, 4.0], [3.0, 1.0]]),
+    ] {
+        let report: Value = serde_json::from_str(&read(&format!("{name}.json"))).unwrap();
+        let counts = [0, 1].map(|at| ["hits", "executions"].map(|it| &report["runs"][at][it]));
+        assert_eq!(json!(counts), json!(expected), "{name}: {report}");
+        let uploaded = report["runs"][0]["uploaded_bytes"].as_u64().unwrap();
+        // Each large output is made on the server before an action needs it.
+        assert_eq!(uploaded > 1 << 20, name == "cache", "{name}: {report}");
+    }
+}
