@@ -291,3 +291,28 @@ fn a_command_that_waits_for_a_slot_says_so() {
         process.wait().unwrap();
     }
 }
+
+#[test]
+fn the_output_of_a_discarded_run_is_not_mixed_with_that_of_the_result() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    // The warm run ends once the client has printed its line.
+    let script = "if [ -e /tmp/f ]; then echo warm; echo warm >&2; exec sleep 600.97; fi
+        touch /tmp/f; echo the cold run; echo the cold run >&2";
+    let mut command = Command::new(binary());
+    command.args(["run", "--node", &node.address(), "--again", "--quiet"]);
+    command.args(["--platform", "recycle-runner=true", "--", "sh", "-c", script]);
+    assert!(command.output().unwrap().status.success());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(stderr.any(|line| line == "warm"));
+    until("the warm run is ended", || {
+        Command::new("pkill").args(["-xf", "sleep 600.97"]).status().unwrap().success()
+    });
+    let rest = Vec::from_iter(stderr);
+    assert!(
+        rest.len() == 2 && rest[0].contains("restarts") && rest[1] == "the cold run",
+        "{rest:?}"
+    );
+    assert_eq!(child.wait_with_output().unwrap().stdout, b"the cold run\n");
+}

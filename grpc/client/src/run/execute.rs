@@ -74,7 +74,8 @@ impl RunningOperation {
     }
 }
 
-/// Executes an action and prints its output. `operation` follows its state.
+/// Executes an action and prints its output. `operation` follows its state. With
+/// `holds_stdout`, only the result's stdout is printed.
 ///
 /// # Errors
 /// One line: the call fails, or the output can't be printed ([`PrintError`]).
@@ -84,10 +85,12 @@ pub(crate) async fn execute(
     node: &NodeClient,
     (function, request): (DigestFunction, ExecuteRequest),
     operation: &RunningOperation,
+    holds_stdout: bool,
 ) -> anyhow::Result<ExecuteResponse> {
     let [stdout, stderr] = [OutputStream::Stdout, OutputStream::Stderr].map(StreamPrinter::new);
     let queued_notice = JoinSet::new();
-    let mut execution = ExecutionStream { node, operation, stdout, stderr, queued_notice };
+    let mut execution =
+        ExecutionStream { node, operation, stdout, stderr, holds_stdout, queued_notice };
     let response = execution.wait_for_response(request).await?;
     operation.0.send_replace(OperationState::Ended);
     execution.print_remaining_output(function, &response).await?;
@@ -100,6 +103,7 @@ struct ExecutionStream<'a> {
     operation: &'a RunningOperation,
     stdout: StreamPrinter,
     stderr: StreamPrinter,
+    holds_stdout: bool,
     /// Prints a message after a while in the queue.
     queued_notice: JoinSet<()>,
 }
@@ -190,7 +194,9 @@ impl ExecutionStream<'_> {
                 self.stderr.restart().await?;
             }
             if metadata.stage == Stage::Executing as i32 {
-                self.stdout.start(self.node, &metadata.stdout_stream_name).await?;
+                if !self.holds_stdout {
+                    self.stdout.start(self.node, &metadata.stdout_stream_name).await?;
+                }
                 self.stderr.start(self.node, &metadata.stderr_stream_name).await?;
             }
         }

@@ -27,7 +27,13 @@ use proto::{
     rpc::{self, PreconditionFailure},
 };
 use protocol::reapi::{digest_function_to_proto, digest_to_proto};
-use std::{future::ready, pin::pin, process::ExitCode, time::Instant};
+use std::{
+    future::ready,
+    io::{self, IsTerminal},
+    pin::pin,
+    process::ExitCode,
+    time::Instant,
+};
 use tonic::Code;
 
 /// The command line is wrong.
@@ -131,7 +137,10 @@ async fn execute_and_download(
         digest_function: digest_function_to_proto(function),
         ..ExecuteRequest::default()
     };
-    let response = execute::execute(node, (function, request), operation).await?;
+    // A warm run may be discarded, and a program that reads the output can't be told.
+    let is_warm = arguments.made.platform.iter().any(|it| it.name == "recycle-runner");
+    let holds_stdout = is_warm && !io::stdout().is_terminal();
+    let response = execute::execute(node, (function, request), operation, holds_stdout).await?;
     let status = response_status(&response, &arguments.made.outputs);
     let fetched = match (&arguments.download, &response.result) {
         (Some(to), Some(result)) => {

@@ -1,5 +1,6 @@
 //! Prints one output stream of an action, stdout or stderr: while the action runs, and the rest
-//! from its result. Each byte is printed once.
+//! from its result. Each byte is printed once, unless the node runs the action again with another
+//! output.
 
 use crate::{node_client::NodeClient, output::print_message};
 use anyhow::Context;
@@ -9,20 +10,20 @@ use base::{
     tier::Tier,
 };
 use bytes::Bytes;
-use futures_util::TryStreamExt;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use proto::{
     bytestream::{ReadRequest, byte_stream_client::ByteStreamClient},
     reapi,
 };
 use std::{
+    hash::{DefaultHasher, Hasher},
     io::{self, Write},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    pin::pin,
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
+    sync::Mutex,
     task::{JoinError, JoinHandle, spawn_blocking},
     time::timeout,
 };
@@ -42,11 +43,17 @@ impl PrintError {
     }
 }
 
+/// The bytes that were printed or are being printed.
+#[derive(Default)]
+struct Printed {
+    length: u64,
+    hasher: DefaultHasher,
+}
+
 /// The state of one output stream.
 pub(crate) struct StreamPrinter {
     stream: OutputStream,
-    /// Bytes that were printed or are being printed.
-    printed_bytes: Arc<AtomicU64>,
+    printed: Arc<Mutex<Printed>>,
     /// Reads the live output. It may end before the action, when the node refuses or the connection
     /// breaks; [`Self::finish`] prints the rest.
     reader: Option<JoinHandle<Result<(), PrintError>>>,
@@ -54,11 +61,10 @@ pub(crate) struct StreamPrinter {
 
 impl StreamPrinter {
     pub(crate) fn new(stream: OutputStream) -> Self {
-        Self { stream, printed_bytes: Arc::default(), reader: None }
+        Self { stream, printed: Arc::default(), reader: None }
     }
 
-    /// Starts to print the live output with this resource name, from the first byte that was not
-    /// printed yet.
+    /// Starts to print the live output with this resource name.
     ///
     /// # Errors
     /// The output can't be printed.
@@ -69,19 +75,18 @@ impl StreamPrinter {
         if let Some(result) = self.reader.take() {
             reader_result(result.await)?;
         }
-        let read_offset = self.printed_bytes.load(Ordering::Relaxed);
-        let request = ReadRequest {
-            resource_name: name.to_owned(),
-            read_offset: i64::try_from(read_offset).unwrap_or(i64::MAX),
-            read_limit: 0,
-        };
-        let mut client = ByteStreamClient::new(node.connection.clone());
-        let (stream, printed) = (self.stream, self.printed_bytes.clone());
+        let request = ReadRequest { resource_name: name.to_owned(), ..ReadRequest::default() };
+        let client = ByteStreamClient::new(node.connection.clone());
+        let (stream, printed) = (self.stream, self.printed.clone());
         self.reader = Some(tokio::spawn(async move {
-            let Ok(pieces) = client.read(request).await else { return Ok(()) };
-            let mut pieces = pieces.into_inner();
-            while let Ok(Some(piece)) = pieces.message().await {
-                print_bytes(stream, piece.data, &printed).await?;
+            let mut printed = printed.lock_owned().await;
+            // A second pass prints another run's output from its beginning.
+            for _ in 0..2 {
+                let Ok(pieces) = client.clone().read(request.clone()).await else { break };
+                let pieces = pieces.into_inner().map_ok(|piece| piece.data);
+                if !matches!(printed.continue_with(stream, pieces).await?, Ok(false)) {
+                    break;
+                }
             }
             Ok(())
         }));
@@ -110,11 +115,7 @@ impl StreamPrinter {
             reader.abort();
             reader_result(reader.await)?;
         }
-        if self.printed_bytes.swap(0, Ordering::Relaxed) > 0 {
-            print_message(
-                "the node is retrying the action; its output restarts from the beginning",
-            );
-        }
+        self.printed.lock().await.restart();
         Ok(())
     }
 
@@ -134,37 +135,74 @@ impl StreamPrinter {
                 Err(_) => reader.abort(),
             }
         }
-        let printed = self.printed_bytes.load(Ordering::Relaxed);
-        if !raw.is_empty() {
-            let printed = usize::try_from(printed).unwrap_or(usize::MAX).min(raw.len());
-            return Ok(self.print(raw.slice(printed..)).await?);
-        }
-        let Some(stored) = stored else { return Ok(()) };
-        let digest = Digest::parse(function, &stored.hash, stored.size_bytes)?;
-        if printed >= digest.size() {
+        // An action that the node has given up has no output to compare with.
+        if stored.is_none() && raw.is_empty() {
             return Ok(());
         }
-        let missing = || format!("{}: the output {digest}", node.address);
-        let mut pieces = node.blobs.read(digest, printed).await.with_context(missing)?;
-        while let Some(piece) = pieces.try_next().await.with_context(missing)? {
-            self.print(piece).await?;
+        let stored = stored.map(|it| Digest::parse(function, &it.hash, it.size_bytes));
+        let stored = stored.transpose()?.filter(|_| raw.is_empty());
+        let missing = || format!("{}: the output", node.address);
+        let mut printed = self.printed.lock().await;
+        for _ in 0..2 {
+            let pieces = match stored {
+                Some(digest) => node.blobs.read(digest, 0).await.with_context(missing)?,
+                None => stream::iter([Ok(raw.clone())]).boxed(),
+            };
+            if printed.continue_with(self.stream, pieces).await?.with_context(missing)? {
+                break;
+            }
         }
         Ok(())
     }
+}
 
-    async fn print(&self, bytes: Bytes) -> Result<(), PrintError> {
-        print_bytes(self.stream, bytes, &self.printed_bytes).await
+impl Printed {
+    fn restart(&mut self) {
+        if std::mem::take(self).length > 0 {
+            print_message(
+                "the node is retrying the action; its output restarts from the beginning",
+            );
+        }
+    }
+
+    /// Prints the rest of a whole output. If that does not begin with what was printed, it only
+    /// restarts, and returns false.
+    async fn continue_with<E>(
+        &mut self,
+        stream: OutputStream,
+        pieces: impl Stream<Item = Result<Bytes, E>>,
+    ) -> Result<Result<bool, E>, PrintError> {
+        let (mut pieces, mut seen) = (pin!(pieces), Self::default());
+        while let Some(piece) = pieces.next().await {
+            let mut piece = match piece {
+                Ok(piece) => piece,
+                Err(error) => return Ok(Err(error)),
+            };
+            let repeated = (self.length - seen.length).min(piece.len() as u64);
+            seen.add(&piece.split_to(repeated as usize));
+            if seen.length == self.length && seen.hasher.finish() != self.hasher.finish() {
+                break;
+            }
+            // Counted first, because the thread finishes even if this future is dropped.
+            seen.add(&piece);
+            self.add(&piece);
+            print_bytes(stream, piece).await?;
+        }
+        let is_same = seen.hasher.finish() == self.hasher.finish();
+        if !is_same {
+            self.restart();
+        }
+        Ok(Ok(is_same))
+    }
+
+    fn add(&mut self, bytes: &[u8]) {
+        self.length += bytes.len() as u64;
+        self.hasher.write(bytes);
     }
 }
 
 /// Prints on a thread of its own, so that a full pipe does not block signals.
-async fn print_bytes(
-    stream: OutputStream,
-    bytes: Bytes,
-    printed: &AtomicU64,
-) -> Result<(), PrintError> {
-    // Counted before it is printed, because the thread finishes even if this future is dropped.
-    printed.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+async fn print_bytes(stream: OutputStream, bytes: Bytes) -> Result<(), PrintError> {
     let printed = spawn_blocking(move || match stream {
         OutputStream::Stdout => write_and_flush(io::stdout(), &bytes),
         OutputStream::Stderr => write_and_flush(io::stderr(), &bytes),
