@@ -144,6 +144,24 @@ async fn a_state_that_fails_an_action_is_dropped() {
     assert_eq!(warm_start(&client.run(&job(locking)).await).saves, 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_developers_timeout_makes_only_that_command_cold() {
+    require_root!();
+    let fixture = Fixture::new();
+    let (node, _farm) = start_team(&fixture);
+    let waiting = "while [ -e /tmp/lock ]; do sleep 1; done; touch /tmp/own";
+    execute_as(&node, "ci", &job("touch /tmp/lock")).await;
+    execute_as(&node, "alice", &job(waiting).timeout(Duration::from_millis(100))).await;
+    assert_printed(&execute_as(&node, "bob", &job("ls /tmp")).await, "lock\n", "another command");
+    for (name, saves) in [("alice", 0), ("ci", 0), ("alice", 1)] {
+        assert_eq!(
+            warm_start(&execute_as(&node, name, &job(waiting)).await).saves,
+            saves,
+            "{name}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
     require_root!();

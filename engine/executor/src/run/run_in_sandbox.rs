@@ -280,6 +280,8 @@ impl ActionRun<'_> {
                 || has_failed && warm.state().is_some()
         };
         if let Some(warm) = self.warm.take_if(is_doubtful) {
+            let cause = if has_failed { "failed_warm" } else { "file_times" };
+            tracing::info!(action = %action.digest, cause, "running an action again");
             self.warm = warm.cold();
             self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
             context.release_to_pool(slot, &mut root);
@@ -290,7 +292,7 @@ impl ActionRun<'_> {
             }
         } else if let (Some(warm), Ok(WaitOutcome::TimedOut)) = (&self.warm, &end.outcome) {
             // It may have waited for a stale lock, but a second run would take too long.
-            warm.drop_all_states(action);
+            warm.drop_after_timeout(action);
         }
         if end.was_call_interrupted() && self.warm.take().is_some() {
             let start = self.usage.warm_start.get_or_insert_default();

@@ -111,8 +111,11 @@ impl WarmRun {
         let command_key = state_key(action, epoch, action.command_digest.hash());
         let shared_key = state_key(action, epoch, &[]);
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
-        let stored =
-            [command_key, shared_key].into_iter().find_map(|key| read_state(context, action, key));
+        let own = get_record(action, command_key);
+        let is_suspended = own.as_ref().is_some_and(|(record, _)| record.output_files.is_empty());
+        let shared = || read_state(context, action, shared_key, get_record(action, shared_key)?);
+        let stored = own.and_then(|own| read_state(context, action, command_key, own));
+        let stored = if is_suspended { None } else { stored.or_else(shared) };
         if !may_save && stored.is_none() {
             return None;
         }
@@ -197,11 +200,19 @@ impl WarmRun {
         }
     }
 
-    /// The same after a timeout. No second run tells the cause, and the next must not repeat it.
-    pub(crate) fn drop_all_states(&self, action: &PreparedAction) {
-        for key in [self.command_key, self.shared_key].into_iter().filter(|_| self.found.is_some())
-        {
-            put_record(action, key, &ActionResult::default());
+    /// After a timeout. No second run tells the cause, and the next must not repeat it. Any edit
+    /// may hang, so a caller who saves no state makes only this command cold, until the next save.
+    pub(crate) fn drop_after_timeout(&self, action: &PreparedAction) {
+        if self.found.is_none() {
+            return;
+        }
+        tracing::info!(action = %action.digest, "dropping a warm state after a timeout");
+        if self.may_save {
+            for key in [self.command_key, self.shared_key] {
+                put_record(action, key, &ActionResult::default());
+            }
+        } else {
+            put_record(action, self.command_key, &record_of(&WarmState::default()));
         }
     }
 
@@ -315,8 +326,8 @@ fn read_state(
     context: &WorkerContext,
     action: &PreparedAction,
     key: Digest,
+    (record, facts): (ActionResult, WarmState),
 ) -> Option<(FoundState, InputVersions)> {
-    let (record, facts) = get_record(action, key)?;
     let parse = |digest: &Option<_>| parse_digest(key.function(), digest.as_ref(), "").ok();
     let root = parse(&record.output_directories.first()?.root_directory_digest)?;
     let versions = parse(&record.output_files.first()?.digest)?;
@@ -342,8 +353,6 @@ fn store_state(
     let tree = collector.collect_directory(&location, OutputDirectoryFormat::TreeAndDirectory)?;
     let digest = Some(digest_message(&collector.store_bytes(versions.into())?));
     collector.flush()?;
-    let auxiliary_metadata = vec![any(facts)];
-    let metadata = ExecutedActionMetadata { auxiliary_metadata, ..Default::default() };
     Ok(ActionResult {
         output_directories: vec![tree],
         output_files: vec![OutputFile {
@@ -351,7 +360,13 @@ fn store_state(
             digest,
             ..Default::default()
         }],
-        execution_metadata: Some(metadata),
-        ..ActionResult::default()
+        ..record_of(facts)
     })
+}
+
+/// A record without blobs.
+fn record_of(facts: &WarmState) -> ActionResult {
+    let auxiliary_metadata = vec![any(facts)];
+    let metadata = ExecutedActionMetadata { auxiliary_metadata, ..Default::default() };
+    ActionResult { execution_metadata: Some(metadata), ..ActionResult::default() }
 }
