@@ -291,9 +291,13 @@ impl Facts {
                 ["Keep Bazel warm", &text, line, TIMELINE],
             ));
         }
+        let doubt = match self.details.loaded_packages {
+            0 => "",
+            _ => " That saves less if the packages that Bazel also loaded had many new targets.",
+        };
         let text = format!(
             "Bazel discarded its analysis: {discarded_analysis}. Use the same options in all \
-             commands. With this line, Bazel refuses a change."
+             commands.{doubt} With this line, Bazel refuses a change."
         );
         let texts =
             ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
