@@ -94,6 +94,13 @@ impl BazelFlags {
         .into()
     }
 
+    /// For a build without persistent workers and reuse. The property also makes Bazel run the
+    /// actions again whose outputs it has from an earlier build.
+    pub fn release() -> Vec<String> {
+        let without_workers = WORKERS_FLAG.replacen("--", "--no", 1);
+        vec![without_workers, "--remote_default_exec_properties=reuse-results=false".to_owned()]
+    }
+
     fn authorization(&self) -> Option<String> {
         self.token.as_ref().map(|token| format!("authorization=\"Bearer {token}\""))
     }

@@ -127,6 +127,20 @@ fn bazel_gets_no_token_while_its_command_line_has_the_headers_of_another_service
 }
 
 #[test]
+fn a_login_that_a_job_has_left_hides_no_header_and_is_named() {
+    let team = Team::start(&[]);
+    team.shell.write("work/MODULE.bazel", "");
+    team.shell.write("uri", &format!(r#"{{"uri": "https://localhost:{}/a"}}"#, team.node.port()));
+    let output = team.shell.run(
+        "cd work; CI=true CI_JOB_ID=1 ringforge login <~/admin >/dev/null; : >~/.bazelrc
+        ringforge login --all-projects <~/admin
+        echo build --remote_header=key=secret >.bazelrc; ringforge get <~/uri || true",
+    );
+    let expected = ["a CI job's login overrides it", "may send --remote_header (.bazelrc:1)"];
+    ringforge_tests::assert_contains(&output, &expected);
+}
+
+#[test]
 fn a_bazel_server_that_was_refused_sends_no_events_after_the_header_is_removed() {
     let team = Team::start(&[]);
     team.shell.write("work/MODULE.bazel", "");

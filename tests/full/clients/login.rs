@@ -85,6 +85,8 @@ fn log_in_to_a_project_with_an_earlier_service(version: &str) {
         bazel clean; bazel build //app:main; CI_JOB_ID=2; echo 3 >app/in.txt
         if bazel build --bes_backend= //app:main >~/refused 2>&1; then false; fi
         grep -q 'another CI job' ~/refused; ringforge login <~/alice
+        bazel build //app:main
+        bazel build --config=ringforge-release //app:main 2>&1 | grep ' 1 remote\.'
         bazel build --remote_executor= //app:all
         curl -sfk --oauth2-bearer $(grep -o 'rf_[^/]*' ~/admin) https://127.0.0.1:8980/metrics |
             grep 'FetchBlob.* [1-9][0-9]*$'

@@ -25,7 +25,8 @@ trap 'echo "failed: $BASH_COMMAND"' ERR
 serve() {
   RINGFORGE__SERVER__LISTEN=127.0.0.1:$1 RINGFORGE__METRICS__LISTEN=127.0.0.1:1$1 \
     RINGFORGE__EXECUTION__ENABLED=$2 RINGFORGE__STORE__DIRECTORY=~/data-$1 \
-    RINGFORGE__EXECUTION__SLOTS=2 RINGFORGE__SANDBOX__UID_FIRST=9${1}00 ringforge serve >log-$1 2>&1 &
+    RINGFORGE__EXECUTION__SLOTS=2 RINGFORGE__SANDBOX__UID_FIRST=9${1}00 \
+    ringforge serve >log-$1 2>&1 &
   wait_for log-$1
 }
 serve 8980 true; serve 9092 true; serve 9093 false; cd work

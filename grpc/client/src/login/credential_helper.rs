@@ -61,11 +61,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// Fails if Bazel would send another service's headers. It makes no call without this helper.
 fn check_project(uri: &str) -> anyhow::Result<()> {
-    let login = SavedLogin::current().ok().flatten().filter(|it| is_request_to(&it.node, uri));
-    let Some((login, root)) = login.zip(find_workspace()) else { return Ok(()) };
-    let mut flags = ProjectFlags::read(&login, &root)?;
-    let is_for_events = uri.contains(EVENTS_SERVICE);
-    let problem = flags.header_problem(BazelCommand::find().as_ref(), is_for_events);
+    let Some(root) = find_workspace() else { return Ok(()) };
+    let (command, is_for_events) = (BazelCommand::find(), uri.contains(EVENTS_SERVICE));
+    // Bazel may import another login of this node than the one that commands use.
+    let logins = SavedLogin::current().ok().flatten().into_iter().chain(SavedLogin::all());
+    let logins = Vec::from_iter(logins.filter(|login| is_request_to(&login.node, uri)));
+    let Some(node) = logins.first().map(|login| &login.node) else { return Ok(()) };
+    let all = logins.iter().map(|login| ProjectFlags::read(login, &root));
+    let mut all = all.collect::<anyhow::Result<Vec<_>>>()?;
+    let problem = all.iter_mut().find_map(|it| it.header_problem(command.as_ref(), is_for_events));
     // A running server goes on trying to send a refused build's events, with that build's headers.
     let refusal = login_directory()?.join(REFUSAL_FILE);
     let server = parent_id().map(|id| id.to_string());
@@ -78,7 +82,7 @@ fn check_project(uri: &str) -> anyhow::Result<()> {
     };
     // The build is refused even if this fails.
     drop(server.map(|server| rewrite_file(&refusal, &server)));
-    bail!("Bazel may send {headers} to {}: first run `bazel shutdown`, then {remedy}", login.node)
+    bail!("Bazel may send {headers} to {node}: first run `bazel shutdown`, then {remedy}")
 }
 
 fn find_headers(uri: &str, job: Option<SavedLogin>) -> anyhow::Result<Vec<(String, String)>> {

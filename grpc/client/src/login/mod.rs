@@ -65,6 +65,7 @@ const COMPRESSED_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 const ROUND_TRIP_SAMPLES: usize = 3;
 /// For Bazel's `--config`.
 const OFFLINE_CONFIG: &str = "ringforge-offline";
+const RELEASE_CONFIG: &str = "ringforge-release";
 
 /// The arguments of `ringforge login`.
 #[derive(Debug, clap::Args)]
@@ -177,6 +178,13 @@ fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<S
     if is_ci() && login.job.as_ref().is_some_and(|job| !job.has_id()) {
         text += "If this job is killed, the next one in its checkout can use the login. To prevent \
             that, set CI_JOB_ID in all steps to a value that differs for each job.\n";
+    }
+    if login.job.is_none()
+        && find_workspace().is_some()
+        && SavedLogin::of_job().is_ok_and(|it| it.is_some())
+    {
+        text +=
+            "In this checkout, a CI job's login overrides it; `ringforge logout` here ends that.\n";
     }
     if let Some(root) = find_workspace() {
         text += &ProjectFlags::read(login, &root)?.overridden_text();
@@ -330,9 +338,11 @@ fn bazel_settings(login: &SavedLogin, offer: &Offer, system: System) -> anyhow::
         text += &connection_lines(starts, &flags.remote(), &events);
     }
     // A project's `build` lines override `common` ones, although Bazel reads this file later.
-    for (command, flags) in
-        [("common", flags.speed()), (&*format!("common:{OFFLINE_CONFIG}"), BazelFlags::offline())]
-    {
+    for (command, flags) in [
+        ("common", flags.speed()),
+        (&*format!("common:{OFFLINE_CONFIG}"), BazelFlags::offline()),
+        (&*format!("common:{RELEASE_CONFIG}"), BazelFlags::release()),
+    ] {
         text.extend(flags.iter().map(|flag| format!("{command} {}\n", bazel_word(flag))));
     }
     // Also for a role that may not execute, because other checkouts may refer to it.
