@@ -42,6 +42,9 @@ ringforge bench record ~/by-id --build $id; replay by-id 9092 failing
 fails() { if "$@"; then false; fi; }
 fails ringforge bench record ~/recording --log build.log
 fails ringforge bench record ~/evicted --log build.log --node 127.0.0.1:9093; test ! -e ~/evicted
+fails replay recording 9092 none --server-pid 4194305
+bazel clean; bazel build //:online --noremote_accept_cached --execution_log_json_file=online.log
+ringforge bench record ~/online --log online.log; fails replay online 9092 none
 truncate -s -1 ~/by-id/blobs; fails replay by-id 9092 damaged
 "#;
 
@@ -67,9 +70,13 @@ fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one
             "It has your source code",
             "| new | 4 | cached |",
             "old, 1 ×, cold: it already had 100 % of the inputs",
-            "new, 1 ×, cold: 0 exit codes differ, and the outputs of 1 more actions",
+            "new, 1 ×, cold: actions with another exit code: 0; with other outputs: 1",
             "//:end: bazel-out/k8-fastbuild/bin/end.out",
-            "1 actions with secrets or a network",
+            "secrets or network: 1 more",
+            "new: server CPU counts only ringforge (",
+            "later actions: 1",
+            "need --all-actions",
+            "process 4194305 is gone",
             "Recorded 5 actions",
             "File exists",
             "If it was evicted",

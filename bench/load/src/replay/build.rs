@@ -126,7 +126,7 @@ impl Build<'_> {
             return Ok(0.0);
         }
         let mut message = Action::decode(recording.read(action.node)?)?;
-        message.salt = [&message.salt, self.salt].concat().into();
+        message.salt = [&message.salt, self.salt].concat();
         let encoded = Bytes::from(message.encode_to_vec());
         let digest = recording.function().digest(&encoded);
         let found = if message.do_not_cache { None } else { calls.look_up(digest).await? };

@@ -30,7 +30,7 @@ use crate::{
     replay::{
         build::{Run, UPLOAD_KIB_MAX},
         dependencies::Dependencies,
-        recording::Recording,
+        recording::{RecordedAction, Recording},
         report::{RunReport, RunTimes},
     },
 };
@@ -84,7 +84,14 @@ pub async fn replay(
     progress: &dyn Fn(&str, u64, u64),
 ) -> Result<ReplayReport> {
     let pids = options.server_pid.len();
-    ensure!(pids == 0 || pids == servers.len(), "{pids} process ids for {} servers", servers.len());
+    ensure!(pids == 0 || pids == servers.len(), "pass --server-pid once for each server");
+    for pid in &options.server_pid {
+        process_tree_time(*pid)?;
+    }
+    let is_left_out = |it: &&RecordedAction| it.reaches_outside && !options.all_actions;
+    let all = recording.actions().len();
+    let left_out = recording.actions().iter().filter(is_left_out).count();
+    ensure!(left_out < all, "all actions have secrets or a network, and need --all-actions");
     let names = BTreeSet::from_iter(servers.iter().map(|server| &server.name));
     ensure!(names.len() == servers.len(), "two servers have the same name");
     for server in servers {
@@ -95,9 +102,7 @@ pub async fn replay(
         fs::write(path, picture).with_context(|| format!("can't write {}", path.display()))
     };
     let dependencies = &Dependencies::of(recording);
-    let is_left_out = |it: &&recording::RecordedAction| it.reaches_outside && !options.all_actions;
-    let left_out = recording.actions().iter().filter(is_left_out).count();
-    let mut report = ReplayReport::new(machine::description(), recording.actions().len(), left_out);
+    let mut report = ReplayReport::new(machine::description(), all - left_out, left_out);
     // A file that can't be written is noticed before the long part.
     draw(report.picture())?;
     for &copies in BTreeSet::from_iter(&options.copies) {
@@ -105,6 +110,7 @@ pub async fn replay(
             let address = server.server.endpoint.uri().authority();
             let pid = options.server_pid.get(at).copied();
             let pid = pid.or_else(|| listening_process::find(address?.as_str()));
+            report.add_process(&server.name, pid);
             let salts = (0..copies).map(|_| Uuid::new_v4()).collect();
             let turn = Turn { dependencies, recording, options, server, pid, salts, progress };
             for is_cached in [false, true] {

@@ -7,6 +7,7 @@ use base::text::{format_size, printable};
 use serde::Serialize;
 
 use crate::{
+    machine::listening_process,
     numbers::{format_count, format_micros, three_digits},
     replay::{calls::Traffic, recording::NodeId},
     report::curve_picture::{Chart, draw_charts},
@@ -175,7 +176,7 @@ impl RunReport {
             let listed = listed.map(|it| format!("\n  * {}: {}", text(&it.action), text(&it.text)));
             let listed: String = listed.collect();
             notes.push(format!(
-                "{codes} exit codes differ, and the outputs of {outputs} more actions{listed}"
+                "actions with another exit code: {codes}; with other outputs: {outputs}{listed}"
             ));
         }
         let name = format!("{}, {} ×, {}", text(&self.server), self.copies, self.kind());
@@ -193,12 +194,15 @@ fn text(text: &str) -> String {
 pub struct ReplayReport {
     /// That of the client.
     machine: String,
+    /// Those that were replayed.
     actions: usize,
-    /// Those with secrets or a network that were not replayed.
+    /// Those with secrets or a network that were not.
     left_out_actions: usize,
     runs: Vec<RunReport>,
     /// By server: the number of cold copies beyond which its throughput hardly grows.
     saturated_at: BTreeMap<String, usize>,
+    /// By server: the process whose CPU time counts, with that of its children.
+    processes: BTreeMap<String, String>,
     /// By server: why its runs have ended.
     failures: BTreeMap<String, String>,
 }
@@ -219,6 +223,12 @@ impl ReplayReport {
             Some(copies) => self.saturated_at.insert(server.to_owned(), copies),
             None => self.saturated_at.remove(server),
         };
+    }
+
+    pub(super) fn add_process(&mut self, server: &str, pid: Option<u32>) {
+        let process =
+            pid.and_then(|pid| Some(format!("{} ({pid})", listening_process::name(pid)?)));
+        self.processes.extend(process.map(|process| (server.to_owned(), process)));
     }
 
     pub(super) fn has_failed(&self, server: &str) -> bool {
@@ -272,14 +282,18 @@ impl ReplayReport {
                     "{name} saturates at {copies} concurrent builds: more add less than a tenth"
                 )),
                 (None, Some(last)) => {
-                    notes.push(format!("{name} is not saturated below {} builds", last.copies));
+                    notes.push(format!("{name} still gains throughput at {} builds", last.copies));
                 }
                 (None, None) => {}
             }
         }
+        for (server, process) in &self.processes {
+            let [server, process] = [server, process].map(|it| text(it));
+            notes.push(format!("{server}: server CPU counts only {process} and its children"));
+        }
         if self.left_out_actions > 0 {
             let count = self.left_out_actions;
-            notes.push(format!("{count} actions with secrets or a network need --all-actions"));
+            notes.push(format!("**Left out,** for their secrets or network: {count} more actions"));
         }
         let is_first = |run: &RunReport| self.first_runs().any(|it| std::ptr::eq(it, run));
         notes.extend(self.runs.iter().flat_map(|run| run.notes(is_first(run))));

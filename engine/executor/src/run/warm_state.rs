@@ -230,7 +230,7 @@ impl WarmRun {
         }
         let ended_ms = unix_ms(context.clock.wall_time());
         let scan = LeftoverScan { state_time: self.state_time(), entries_max: ENTRIES_MAX };
-        let state = scan.run(&open_directory(CWD, &root.own_files.join(KEPT_SCRATCH))?)?;
+        let state = scan.run(&open_directory(CWD, root.own_files.join(KEPT_SCRATCH))?)?;
         // Neither count includes the root. A new state has the three directories.
         let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
         if !state.has_new_file && state.entries == staged {

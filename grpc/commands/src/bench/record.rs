@@ -1,7 +1,7 @@
 //! `ringforge bench record`: finds the actions that a build has executed, for the [`Recorder`].
 
 use crate::bench::recorder::{ExecutedAction, Recorder};
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use base::{
     digest::{Digest, DigestFunction},
     text::{format_size, printable, shell_word},
@@ -22,21 +22,23 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
+use tonic::{Code, Status};
 
 /// The arguments of `ringforge bench record`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Only actions that ran remotely are recorded. For a whole build, run \
-    `bazel clean`, and build with --noremote_accept_cached. The recording has your source code.")]
+    `bazel clean`, and build with --noremote_accept_cached. The recording has your source code.",
+    group = clap::ArgGroup::new("source").required(true))]
 pub(crate) struct RecordArguments {
     /// New directory for the recording
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     directory: PathBuf,
-    /// File of Bazel's --execution_log_compact_file; --node may then be any REAPI server
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath,
-        required_unless_present = "build", conflicts_with = "build")]
+    /// File of Bazel's --execution_log_compact_file or --execution_log_json_file; --node is then
+    /// the REAPI server of that build
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, group = "source")]
     log: Option<PathBuf>,
     /// ID of a build on a ringforge node, or a prefix of it
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", group = "source")]
     build: Option<String>,
     #[command(flatten)]
     node: NodeArguments,
@@ -77,7 +79,9 @@ pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
     let mut text = format!("Recorded {} actions and {size} in {name}.\n", all.len());
     let outside = all.iter().filter(|it| it.reaches_outside).count() as u64;
     let unknown = all.iter().filter(|it| it.result.is_none() && it.exit_code == 0).count() as u64;
+    let failed = all.iter().filter(|it| it.exit_code != 0).count() as u64;
     for (count, what) in [
+        (failed, "Failed, so the build may lack later actions"),
         (others, "Left out, because they were cached or ran on the client"),
         (outside, "Replayed only with --all-actions, because they have secrets or a network"),
         (unknown, "Without a cached result, so that nothing waits for their outputs"),
@@ -117,7 +121,11 @@ async fn list_build(node: &NodeClient, id: String) -> anyhow::Result<Listing> {
     let mut builds =
         BuildsClient::new(node.connection.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let report = call_with_timeout(&node.address, builds.get_build(request)).await?;
-    let mut report = report.map_err(|status| node.refusal_error(&status))?.into_inner();
+    let refusal = |status: Status| match status.code() {
+        Code::Unimplemented => anyhow!("{} keeps no builds: use --log", node.address),
+        _ => node.refusal_error(&status),
+    };
+    let mut report = report.map_err(refusal)?.into_inner();
     let summary = report.summary.unwrap_or_default();
     if let Some(gaps) = gaps_text(&report.gaps) {
         bail!("{gaps}");

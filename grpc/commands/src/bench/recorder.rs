@@ -86,7 +86,7 @@ impl<'a> Recorder<'a> {
         let look_up = async |action: &ExecutedAction| {
             // The client adds its own instance to this name.
             let found = node.blobs.get_action_result("", action.digest, None).await;
-            let found = found.with_context(|| format!("{}: {}", node.address, action.name))?;
+            let found = found.with_context(|| node.address.clone())?;
             anyhow::Ok(found.filter(|result| result.exit_code == action.exit_code))
         };
         let results: Vec<_> =
@@ -225,14 +225,14 @@ impl<'a> Recorder<'a> {
 async fn download(
     node: &NodeClient,
     mut digests: Vec<Digest>,
-    take: &dyn Fn(Digest, u64, &[u8]) -> Result<()>,
+    take: &impl Fn(Digest, u64, &[u8]) -> Result<()>,
 ) -> Result<()> {
     digests.retain(|digest| !digest.is_empty());
     let batch_bytes_max = node.blobs.properties().batch_bytes_max;
     let failure = |digest: Digest, error| {
         anyhow!(
-            "can't read blob {digest} from {}: {error}. If it was evicted, build again with \
-             --noremote_accept_cached",
+            "can't read blob {digest} from {}: {error}. Check --node and --instance. If it was \
+             evicted, build again with --noremote_accept_cached",
             node.address
         )
     };

@@ -62,7 +62,7 @@ pub fn read_log(path: &Path, texts: &mut LogTexts) -> io::Result<ExecutionLog> {
     let file = File::open(path).map_err(|error| io::Error::other(format!("{name}: {error}")))?;
     ExecutionLog::read(BufReader::new(file), texts).map_err(|error| {
         io::Error::other(format!(
-            "{name} is not a Bazel log written with --execution_log_compact_file or \
+            "{name} is cut off, or is not a Bazel log written with --execution_log_compact_file or \
              --execution_log_json_file: {error}"
         ))
     })
