@@ -89,9 +89,10 @@ pub struct SandboxMode {
     /// [`crate::CONTAINER_SCRATCH`]. It excludes `exec_root_is_root` and an overlay.
     pub containers: bool,
     /// The action's [`crate::KEPT_DIRECTORIES`] are those in [`crate::KEPT_SCRATCH`], beside its
-    /// exec root, and it gets a [`TimeReport`]. It excludes `exec_root_is_root`, `namespaces` and
-    /// an overlay.
+    /// exec root. It excludes `exec_root_is_root`, `namespaces` and an overlay.
     pub keeps_scratch: bool,
+    /// The run gets a [`TimeReport`]. It needs `keeps_scratch`.
+    pub watches_times: bool,
     /// If set, only calls of fallocate(2) above this length wait for a check of the free space.
     pub unchecked_allocation_bytes: Option<u64>,
 }
@@ -277,7 +278,7 @@ pub struct ExitReport {
     pub ended_unix_nanoseconds: u64,
     /// Whether it has lacked space.
     pub space: SpaceReport,
-    /// Meaningful only with [`SandboxMode::keeps_scratch`].
+    /// Meaningful only with [`SandboxMode::watches_times`].
     pub times: TimeReport,
 }
 

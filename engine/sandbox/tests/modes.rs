@@ -15,6 +15,7 @@ const ROOT: SandboxMode = SandboxMode {
     namespaces: false,
     containers: false,
     keeps_scratch: false,
+    watches_times: false,
     unchecked_allocation_bytes: None,
 };
 const NAMESPACES: SandboxMode = SandboxMode { root_user: false, namespaces: true, ..ROOT };

@@ -25,11 +25,12 @@ use std::time::Duration;
 const RECYCLE: (&str, &str) = ("recycle-runner", "true");
 
 /// Prints each source through a cache that trusts its path, size and time, as Python does. It also
-/// reads a directory, a symlink, a file of the state and a new file in that way.
+/// reads a directory, a symlink, a file of the state and a new file in that way, and both sources
+/// by one name. Python itself tells when it has used its bytecode.
 const CACHING_TOOL: &str = r#"
 cached() {
   entry=$HOME/$(stat -L -c '%n %s %Y' $2 | tr / _)
-  if [ -e "$entry" ]; then echo hit >&2; else $1 $2 >"$entry"; fi
+  [ -e "$entry" ] || $1 $2 >"$entry"
   cat "$entry"
 }
 cat /tmp/taint 2>/dev/null
@@ -39,6 +40,9 @@ cached cat src/a; cached cat src/b; cached cat src/link; cached ls src/more
 [ -e /tmp/kept ] && [ "$(cached cat /tmp/kept)" != "$(cat /tmp/kept)" ] && echo stale state
 cat src/a >/tmp/kept
 cat src/b >/tmp/new; cached cat /tmp/new; rm /tmp/new
+exec 5<src/$(readlink src/link); cached cat /dev/fd/5
+PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH=src /usr/bin/python3 -S -c 'import module'
+find /tmp/pyc -name 'module.*' ! -newer src/a >&2
 [ -s taint ] && cat taint >/tmp/taint
 exit 0
 "#;
@@ -171,18 +175,8 @@ async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
     for (script, is_saved) in [
         ("touch -d 2010-01-01 m", false),
         ("touch -d 2110-01-01 /tmp/m", false),
-        ("cp -p a $HOME/m", false),
-        ("mv d/b a", false),
-        ("mv d e", false),
-        ("ln -s d current", false),
-        ("ln -s $PWD/a /tmp/m", false),
-        ("ln -s ../..$PWD/a /var/tmp/m", false),
-        ("tar cf /tmp/t a; tar xf /tmp/t -C $HOME; rm $HOME/a", false),
-        ("touch d/new; mv d e; mv e d; touch d/newer", false),
-        ("ln a m; rm m", false),
-        ("ln /proc/self/cwd/a m; rm m", false),
-        ("ln -s $PWD/d /tmp/m; rm /tmp/m", false),
-        ("cd /tmp; ln -s new/../..$OLDPWD/a m; rm m", false),
+        ("tar cf /tmp/t --mtime=2000-01-01 a; tar xf /tmp/t -C $HOME; rm $HOME/a", false),
+        ("tar cf /tmp/t a; tar xf /tmp/t -C $HOME; cp -p a $HOME/n; mv d/b a; ln -s d l", true),
         ("cp a m; cp -r d /tmp; ln -s ../a /tmp/d/l; ln -s /bin/sh /tmp/d $HOME", true),
         ("chmod 600 /tmp/d/b; cp -p /tmp/d/b m; mv /tmp/d /tmp/e", true),
         ("mkdir m; cp a m; cp -p m/a m/b; ln m/a m/c; mv m n; sed -i s/1/2/ a", true),
@@ -192,11 +186,55 @@ async fn no_state_is_kept_from_a_run_whose_files_a_tool_could_mistake() {
         assert_printed(&response, "", script);
         assert_eq!(warm_start(&response).not_saved.is_empty(), is_saved, "{script}: {response:?}");
     }
-    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "3\n");
+    assert_eq!(client.stdout(&job("wc -l </tmp/cache")).await, "4\n");
 }
 
 #[tokio::test]
-async fn a_run_gets_no_state_that_has_seen_another_file_at_a_path_that_it_makes() {
+async fn python_gets_no_bytecode_of_another_source_however_a_run_has_reached_that() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "export PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH=a
+        import() { /usr/bin/python3 -S -P -c 'import m'; }; . ./step";
+    let module = |name: &str| InputTree::new().file("m.py", format!("print('{name}')"));
+    // The first step imports `b`, and the next `a`, by the same name.
+    for (first, next) in [
+        ("mv a c; mv b a; import; mv a b; mv c a", "import"),
+        ("mv a/m.py m; ln b/m.py a; import; mv m a/m.py", "import"),
+        ("mv a c; ln -s $PWD/b a; import; rm a; mv c a", "import"),
+        ("cp -p a/m.py m; cp -p b/m.py a; import; cp -p m a/m.py", "import"),
+        ("PYTHONPATH=/proc/self/cwd; cd b; import", "PYTHONPATH=/proc/self/cwd; cd a; import; :"),
+        ("PYTHONPATH=/dev/fd/5; exec 5<b; import", "PYTHONPATH=/dev/fd/5; exec 5<a; import; :"),
+    ] {
+        for (step, expected) in [(first, "b\n"), (next, "a\n")] {
+            let inputs = InputTree::new().directory("a", module("a")).directory("b", module("b"));
+            let job = job(script).inputs(inputs.file("step", step));
+            let job = job.platform(&[RECYCLE, ("runner-recycling-key", first)]);
+            assert_eq!(client.stdout(&job).await, expected, "{first}: {step}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn python_keeps_its_bytecode_when_other_inputs_change() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script =
+        "PYTHONPYCACHEPREFIX=$HOME/pyc /usr/bin/python3 -S -v -c 'import kept, edited' 2>&1 |
+        sed -n 's/^# code object from .*\\(kept\\|edited\\).*\\.\\(pyc*\\).*/\\1.\\2/p'";
+    for (edit, added, expected) in [
+        ("1", "a", "kept.py\nedited.py\n"),
+        ("2", "b", "kept.pyc\nedited.py\n"),
+        ("2", "c", "kept.pyc\nedited.pyc\n"),
+    ] {
+        let inputs = InputTree::new().file("kept.py", "0").file("edited.py", edit).file(added, "");
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, expected, "{added}");
+    }
+}
+
+#[tokio::test]
+async fn an_input_that_is_moved_over_another_is_not_mistaken_for_it() {
     require_root!();
     let node = Node::temporary(&[]);
     let client = node.client().await;
@@ -207,12 +245,12 @@ async fn a_run_gets_no_state_that_has_seen_another_file_at_a_path_that_it_makes(
             InputTree::new().file("a", "1").file("b", b.to_owned()).file("step", step.to_owned());
         client.stdout(&job(script).inputs(inputs)).await
     };
-    let first_time = run("stat -c %Y a", "2").await.lines().next().unwrap().to_owned();
+    assert_eq!(run("true", "2").await, "1");
     for step in ["mv b a", "cp -p b a", "ln -f b a", "ln -sf b a", "touch -r b t; mv b a"] {
         assert_eq!(run(step, "2").await, "2", "{step}");
     }
-    // The edit gives the inputs a later time, but an archive may have the earlier one.
-    assert_eq!(run(&format!("cp b a; touch -d @{first_time} a"), "3").await, "3");
+    // No run has the usual time, which archives often have.
+    assert_eq!(run("cp b a; touch -d 2000-01-01 a", "3").await, "3");
 }
 
 #[tokio::test]
@@ -227,7 +265,9 @@ for _ in range(20000):
     except InterruptedError: pass
 signal.setitimer(signal.ITIMER_REAL, 0); print(renamed)";
     let job = Job::new(&["/usr/bin/python3", "-c", program]).platform(&[RECYCLE]);
-    assert_eq!(node.client().await.stdout(&job).await, "20000\n");
+    let client = node.client().await;
+    assert_eq!(client.stdout(&job).await, "20000\n");
+    assert_eq!(client.stdout(&self::job("ls /tmp")).await, "a\n", "its state is saved");
 }
 
 #[tokio::test]
@@ -304,6 +344,7 @@ async fn run_random_edits(seed: u64) {
         let name = random.choose(&["ci", "ci", "ops", "alice", "bob", "anonymous"]);
         let taint = if matches!(name, "ci" | "ops") { "" } else { name };
         let sources = InputTree::new().file("a", a).file("b", b).symlink("link", link);
+        let sources = sources.file("module.py", format!("print({})", a.trim()));
         let inputs = InputTree::new()
             .directory("src", sources.directory("more", InputTree::new().file(more, "")))
             .directory("heavy", heavy.clone())
@@ -311,9 +352,9 @@ async fn run_random_edits(seed: u64) {
         let script = format!("{CACHING_TOOL}# command {}", random.below(3));
         let response = execute_as(node, name, &job(&script).inputs(inputs)).await;
         let linked = if link == "a" { a } else { b };
-        let expected = format!("{a}{b}{linked}{more}\n{b}");
+        let expected = format!("{a}{b}{linked}{more}\n{b}{linked}{a}");
         assert_printed(&response, &expected, &format!("seed {seed}, step {step}, {name}"));
         hits += u32::from(response.result.unwrap().stderr_digest.is_some());
     }
-    assert!(hits >= 5, "the tool's cache was used in only {hits} runs");
+    assert!(hits >= 5, "Python's bytecode was used in only {hits} runs");
 }

@@ -13,7 +13,6 @@ pub(crate) mod file_source;
 pub(crate) mod footprint;
 pub(crate) mod input_cache;
 pub(crate) mod input_changes;
-pub(crate) mod input_versions;
 pub(crate) mod leftover_remover;
 pub(crate) mod observer;
 pub(crate) mod reused_inodes;

@@ -8,6 +8,8 @@ use rustix::{
 };
 
 const DEPTH_MAX: usize = 256;
+/// No longer path can be opened.
+const PATH_BYTES_MAX: usize = 4096;
 
 pub(super) struct LeftoverScan {
     /// The time of the staged state.
@@ -21,17 +23,20 @@ pub(super) struct Leftovers {
     pub(super) bytes: u64,
     /// Whether a file was written. Directories do not tell: a temporary file changes their time.
     pub(super) has_new_file: bool,
+    /// The paths of the written files that end with `.pyc`.
+    pub(super) new_bytecode: Vec<String>,
 }
 
 impl LeftoverScan {
     /// Stops once it has counted more than `entries_max`.
     pub(super) fn run(&self, directory: &OwnedFd) -> Result<Leftovers, ExecError> {
         let mut found = Leftovers::default();
-        self.add(directory, 0, &mut found).map(|()| found)
+        self.add(directory, "", &mut found).map(|()| found)
     }
 
-    fn add(&self, parent: &OwnedFd, depth: usize, found: &mut Leftovers) -> Result<(), ExecError> {
-        if depth > DEPTH_MAX {
+    /// `path` is that of `parent`, with a final slash.
+    fn add(&self, parent: &OwnedFd, path: &str, found: &mut Leftovers) -> Result<(), ExecError> {
+        if path.matches('/').count() > DEPTH_MAX {
             return Err(ExecError::TooLarge("a directory is nested too deeply".to_owned()));
         }
         for entry in Dir::read_from(parent)? {
@@ -45,10 +50,15 @@ impl LeftoverScan {
             let stat = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
             found.entries += 1;
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                self.add(&open_directory(parent, name)?, depth + 1, found)?;
+                let path = format!("{path}{}/", name.to_string_lossy());
+                self.add(&open_directory(parent, name)?, &path, found)?;
             } else {
                 found.bytes = found.bytes.saturating_add(stat.st_size.unsigned_abs());
-                found.has_new_file |= self.state_time != InputTime(stat.st_mtime);
+                let is_new = self.state_time != InputTime(stat.st_mtime);
+                found.has_new_file |= is_new;
+                if is_new && name.to_bytes().ends_with(b".pyc") && path.len() < PATH_BYTES_MAX {
+                    found.new_bytecode.push(format!("{path}{}", name.to_string_lossy()));
+                }
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ mod host_files;
 mod leftover_scan;
 pub(crate) mod memory_watch;
 pub(crate) mod process_tree;
+mod python_bytecode;
 pub(crate) mod refusals;
 mod run_command;
 pub(crate) mod run_in_sandbox;

@@ -45,6 +45,7 @@ impl ActionRun<'_> {
         // It has its devices until this returns: then none of its processes is alive.
         let (mut spec, _devices) =
             context.sandbox_with_devices(slot, action, self.warm.is_some())?;
+        spec.mode.watches_times = self.warm.as_ref().is_some_and(|warm| warm.may_save);
         spec.mode.unchecked_allocation_bytes = self.unchecked_allocation_bytes;
         let cpus = context.take_cpus(action);
         spec.cpus.clone_from(&cpus.numbers);

@@ -5,8 +5,7 @@
 //! 3. Wait for its end, a cancellation, or too much disk use, and sample its memory meanwhile.
 //!    At its timeout ask it to end, and kill it after a grace period.
 //! 4. If the command has changed an input in place on an overlay, discard its run, and start it
-//!    again in a plain directory. If it has failed with warm state, or may have mistaken a file
-//!    because of that, start it again without.
+//!    again in a plain directory. If it has failed with warm state, start it again without.
 //! 5. Store stdout, stderr and the declared outputs, also after a timeout: people look there for
 //!    the reason.
 //!
@@ -195,7 +194,14 @@ impl ActionRun<'_> {
         }
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
-        let stored = self.store_outputs_and_state(&root, output, ended, &times);
+        let stored = self.store_outputs(&root, output, ended);
+        if let Some(warm) = &self.warm {
+            self.usage.warm_start.get_or_insert_default().saves = warm.saves();
+        }
+        match stored.is_ok() && self.result.exit_code == 0 && !self.is_doubtful {
+            true => self.collect_state(&root, &times),
+            false => self.new_state = None,
+        }
         self.record_used_inputs(&mut root, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
@@ -269,36 +275,38 @@ impl ActionRun<'_> {
         output: &mut Arc<OutputFiles>,
     ) -> Result<(ExecRoot, RunEnd), ExecError> {
         let (context, action) = (self.context, &*self.job.attempt.action);
-        if end.was_call_interrupted() {
+        if let Ok(WaitOutcome::Exited(report)) = &end.outcome
+            && end.was_call_interrupted()
+            && self.warm.as_ref().is_some_and(|warm| warm.may_save)
+        {
+            // The program may have hidden an EINTR. What it has cached makes the next run short.
             tracing::info!(action = %action.digest, cause = "signal", "running an action again");
+            if report.exit_code == 0 {
+                self.collect_state(&root, &report.times);
+            }
+            let left = self.new_state.as_ref();
+            self.warm = self.warm.take().map(|warm| warm.again(context, action, left));
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
         }
         let has_failed = end.exit_code().is_some_and(|code| code != 0);
-        let is_doubtful = |warm: &mut WarmRun| {
-            matches!(&end.outcome, Ok(WaitOutcome::Exited(it)) if warm.may_be_stale(&it.times))
-                || has_failed && warm.state().is_some()
-        };
-        if let Some(warm) = self.warm.take_if(is_doubtful) {
-            let cause = if has_failed { "failed_warm" } else { "file_times" };
-            tracing::info!(action = %action.digest, cause, "running an action again");
+        if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
+            tracing::info!(action = %action.digest, cause = "warm", "running an action again");
             self.warm = warm.cold();
             self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
-            if has_failed && end.exit_code() == Some(0) {
+            if end.exit_code() == Some(0) {
                 tracing::info!(action = %action.digest, "dropping a warm state that failed a run");
                 warm.drop_state(action);
+            }
+            if self.warm.is_some() {
+                // A signal may have interrupted that run too.
+                return self.repeat_warm_run(slot, (root, end), staging, output);
             }
         } else if let (Some(warm), Ok(WaitOutcome::TimedOut)) = (&self.warm, &end.outcome) {
             // It may have waited for a stale lock, but a second run would take too long.
             warm.drop_after_timeout(action);
-        }
-        if end.was_call_interrupted() && self.warm.take().is_some() {
-            let start = self.usage.warm_start.get_or_insert_default();
-            start.has_failed_warm = true;
-            start.not_saved = "signals keep interrupting the check of its files' times".to_owned();
-            (root, end, _) = self.run_again(slot, root, staging, output)?;
         }
         Ok((root, end))
     }
@@ -329,30 +337,14 @@ impl ActionRun<'_> {
         Ok((root, end, lost.unwrap_or_default()))
     }
 
-    fn store_outputs_and_state(
-        &mut self,
-        root: &ExecRoot,
-        output: &OutputFiles,
-        ended: Result<(), ExecError>,
-        times: &TimeReport,
-    ) -> Result<(), ExecError> {
-        let (context, job) = (self.context, self.job);
-        let has_succeeded = ended.is_ok() && self.result.exit_code == 0 && !self.is_doubtful;
-        let warm = self.warm.as_ref().filter(|_| has_succeeded);
-        let checked =
-            warm.and_then(|it| it.check(context, &job.attempt.action, root, times).transpose());
-        let stored = self.store_outputs(root, output, ended);
-        let Some(warm) = &self.warm else { return stored };
+    /// After a run that has succeeded.
+    fn collect_state(&mut self, root: &ExecRoot, times: &TimeReport) {
+        let Some(warm) = self.warm.as_ref().filter(|warm| warm.may_save) else { return };
         let run_time = self.run_time().unwrap_or_default();
-        let start = self.usage.warm_start.get_or_insert_default();
-        start.saves = warm.saves();
-        if let Some(checked) = checked.filter(|_| stored.is_ok() && self.result.exit_code == 0) {
-            match checked.and_then(|state| warm.collect(context, job, root, state, run_time)) {
-                Ok(state) => self.new_state = Some(state),
-                Err(error) => start.not_saved = error.to_string(),
-            }
+        match warm.collect(self.context, self.job, root, times, run_time) {
+            Ok(state) => self.new_state = state,
+            Err(why) => self.usage.warm_start.get_or_insert_default().not_saved = why.to_string(),
         }
-        stored
     }
 
     /// Call it only when nothing can discard the result any more.

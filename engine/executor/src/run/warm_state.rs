@@ -2,14 +2,12 @@
 //! state is a tree in the CAS, so it is staged, replicated and evicted like any other.
 //!
 //! 1. Find the state that the same command has left, or else the shared one of its platform.
-//! 2. If the inputs [conflict](InputVersions) with those that the state has seen, all of them get a
-//!    later time. Equal times keep `make` from regenerating.
+//! 2. Choose a time for the inputs that no other run has. Tools take a file with the same name, size
+//!    and time for unchanged. One time for all inputs keeps `make` from regenerating.
 //! 3. Stage the state beside the inputs, with an earlier time than theirs, and run the command.
-//! 4. If the run has given a path a file with a time that the state has seen, a tool may have taken
-//!    it for another. The action then runs again without the state.
-//! 5. If the run has succeeded and changed the state, and its caller may store results, save it.
+//! 4. If the run has succeeded and changed the state, and its caller may store results, save it.
 //!    What other callers leave is discarded, so their results can be shared. So is the state of a
-//!    run that has given any path a file with an old time, because no record has that pair.
+//!    run that has given a file a time that a later run may give to another.
 //!
 //! After any error here, the action runs cold, or saves nothing.
 
@@ -17,7 +15,6 @@ use crate::{
     inputs::{
         directories::open_directory,
         exec_root::ExecRoot,
-        input_versions::{InputVersions, VERSION_BYTES},
         tree::Tree,
         tree_reader::{fetch_files, read_tree},
         tree_writer::InputTime,
@@ -26,6 +23,7 @@ use crate::{
     run::{
         context::WorkerContext,
         leftover_scan::{LeftoverScan, Leftovers},
+        python_bytecode::BytecodeRun,
     },
 };
 use action::{
@@ -33,19 +31,16 @@ use action::{
     output_spec::{OutputKind, OutputPath},
     prepare::parse_digest,
 };
-use base::{
-    clock::unix_ms,
-    digest::{Digest, digest_message},
-};
+use base::{clock::unix_ms, digest::Digest};
 use futures_lite::future::block_on;
 use prost::Message;
 use proto::{
     any::{any, of_any},
     node::WarmState,
-    reapi::{ActionResult, ExecutedActionMetadata, OutputFile, command::OutputDirectoryFormat},
+    reapi::{ActionResult, ExecutedActionMetadata, command::OutputDirectoryFormat},
 };
 use rustix::fs::CWD;
-use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
+use sandbox::{EXEC_ROOT, KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
 use scheduler::WorkerJob;
 use std::{sync::Arc, thread, time::Duration};
 
@@ -55,9 +50,8 @@ const STATE_TIME_FIRST: i64 = 631_152_000;
 const ENTRIES_MAX: u64 = 50_000;
 const BYTES_MAX: u64 = 2 << 30;
 const STORE_DIVISOR: u64 = 32;
-const VERSIONS_BYTES_MAX: u64 = 1_000_000 * VERSION_BYTES as u64;
-/// Archives often have the usual time of inputs, so no state may have seen that.
-const INPUT_SHIFT_FIRST: u32 = 1;
+/// Inputs get one of the seconds in about 17 years after the usual time.
+const INPUT_TIME_BITS: u32 = 29;
 /// Every new command stages the shared state, so beyond this size only a long run adds to it.
 const SHARED_ENTRIES_MAX: u64 = 8192;
 const LONG_RUN_MIN: Duration = Duration::from_secs(10);
@@ -79,32 +73,24 @@ struct FoundState {
 pub(crate) struct WarmRun {
     command_key: Digest,
     shared_key: Digest,
-    may_save: bool,
+    action: Digest,
+    pub(crate) may_save: bool,
     pub(crate) inputs: Arc<Tree>,
     /// `None` if the directories are empty.
     found: Option<FoundState>,
-    /// Seconds that are added to the time of the inputs.
-    input_shift: u32,
-    /// All that the state has seen with this time, including this run's inputs.
-    versions: InputVersions,
-}
-
-/// A new state that may be saved.
-pub(crate) struct CheckedState {
-    leftovers: Leftovers,
-    versions: Vec<u8>,
-    ended_ms: i64,
 }
 
 /// A state whose blobs are in the store.
 pub(crate) struct CollectedState {
     record: ActionResult,
-    bytes: u64,
+    facts: WarmState,
+    /// Those of the state that its run started from.
+    predecessor: Option<WarmState>,
     is_for_all: bool,
 }
 
 impl WarmRun {
-    /// Steps 1 and 2. `None` if the action gets an ordinary sandbox.
+    /// Step 1. `None` if the action gets an ordinary sandbox.
     pub(crate) fn look_up(context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
@@ -112,41 +98,33 @@ impl WarmRun {
         let shared_key = state_key(action, epoch, &[]);
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
         let own = get_record(action, command_key);
-        let is_suspended = own.as_ref().is_some_and(|(record, _)| record.output_files.is_empty());
+        let is_suspended =
+            own.as_ref().is_some_and(|(record, _)| record.output_directories.is_empty());
         let shared = || read_state(context, action, shared_key, get_record(action, shared_key)?);
-        let stored = own.and_then(|own| read_state(context, action, command_key, own));
-        let stored = if is_suspended { None } else { stored.or_else(shared) };
-        if !may_save && stored.is_none() {
+        let own = own.and_then(|own| read_state(context, action, command_key, own));
+        let found = if is_suspended { None } else { own.or_else(shared) };
+        if !may_save && found.is_none() {
             return None;
         }
         let inputs = context.input_reader().read(action).ok()?;
-        let versions = InputVersions::of(&inputs);
-        let mut run = Self {
-            command_key,
-            shared_key,
-            may_save,
-            inputs,
-            found: None,
-            input_shift: INPUT_SHIFT_FIRST,
-            versions,
-        };
-        if let Some((found, seen)) = stored {
-            run.input_shift = found.facts.input_shift;
-            run.found = Some(found);
-            if run.versions.conflicts_with(&seen) {
-                run.input_shift += 1;
-            } else {
-                run.versions = run.versions.union(seen);
-            }
-        }
-        Some(run)
+        Some(Self { command_key, shared_key, action: action.digest, may_save, inputs, found })
     }
 
     /// The same run without its state.
     pub(crate) fn cold(&self) -> Option<Self> {
-        let inputs = self.may_save.then(|| self.inputs.clone())?;
-        let versions = InputVersions::of(&inputs);
-        Some(Self { inputs, found: None, input_shift: INPUT_SHIFT_FIRST, versions, ..*self })
+        self.may_save.then(|| Self { inputs: self.inputs.clone(), found: None, ..*self })
+    }
+
+    /// The same run without saving, from the state that its first try has left, if any.
+    pub(crate) fn again(
+        self,
+        context: &WorkerContext,
+        action: &PreparedAction,
+        left: Option<&CollectedState>,
+    ) -> Self {
+        let stored = left.map(|left| (left.record.clone(), left.facts));
+        let found = stored.and_then(|it| read_state(context, action, self.command_key, it));
+        Self { may_save: false, found: found.or(self.found), ..self }
     }
 
     pub(crate) fn state(&self) -> Option<&Arc<Tree>> {
@@ -158,39 +136,27 @@ impl WarmRun {
         self.found.as_ref().map_or(0, |found| found.facts.saves)
     }
 
+    /// Step 2. With a counter, an archive of another action's inputs could have the same time.
     pub(crate) fn input_time(&self) -> InputTime {
-        InputTime(InputTime::DEFAULT.0 + i64::from(self.input_shift))
+        let hash = Digest::of(&[self.action.hash(), &self.saves().to_le_bytes()[..]].concat());
+        InputTime(InputTime::DEFAULT.0 + 1 + (hash.hash_prefix() >> (64 - INPUT_TIME_BITS)) as i64)
     }
 
     pub(crate) fn state_time(&self) -> InputTime {
         InputTime(STATE_TIME_FIRST + i64::from(self.saves()))
     }
 
-    /// Step 4.
-    pub(crate) fn may_be_stale(&self, times: &TimeReport) -> bool {
-        let Some(FoundState { facts, .. }) = &self.found else { return false };
-        let input_time = |shift: u32| InputTime::DEFAULT.0 + i64::from(shift);
-        let seen = [
-            (input_time(INPUT_SHIFT_FIRST), input_time(facts.input_shift)),
-            (STATE_TIME_FIRST, self.state_time().0 - 1),
-        ];
-        let has_seen = |(first, last)| seen.iter().any(|it| first <= it.1 && it.0 <= last);
-        times.has_unseen_call
-            || times.set_times.is_some_and(has_seen)
-            || times.has_moved_input && self.input_shift == facts.input_shift
-    }
-
-    /// Why the state of a run can't be trusted by later ones.
-    fn ambiguity(&self, times: &TimeReport) -> Option<&'static str> {
-        // No earlier run has seen the time of this state, and no later one gets it.
-        let state_time = self.state_time().0;
-        if times.set_times.is_some_and(|set| set != (state_time, state_time)) {
-            Some("it has given a file another time than the current one, as tar and cp -p do")
-        } else if times.has_moved_input {
-            Some("it has moved an input, linked to one, or made a symlink beside its inputs")
+    /// Fails if a later run may give another file a time that this run has set.
+    fn check_times(&self, times: &TimeReport) -> Result<(), ExecError> {
+        let own = [self.input_time().0, self.state_time().0];
+        let why = if times.set_times.is_some_and(|set| own.iter().all(|it| set != (*it, *it))) {
+            "it has given a file a fixed time, as tar does"
+        } else if times.has_unseen_call {
+            "the sandbox could not check the times of its files"
         } else {
-            times.has_unseen_call.then_some("the sandbox could not check the times of its files")
-        }
+            return Ok(());
+        };
+        Err(ExecError::InvalidOutput(why.to_owned()))
     }
 
     /// Ends the use of the state that this run started from.
@@ -216,53 +182,49 @@ impl WarmRun {
         }
     }
 
-    /// Finds out whether there is a new state to save. No process may be alive. The error says why
-    /// the state is not saved.
-    pub(crate) fn check(
-        &self,
-        context: &WorkerContext,
-        action: &PreparedAction,
-        root: &ExecRoot,
-        times: &TimeReport,
-    ) -> Result<Option<CheckedState>, ExecError> {
-        if !self.may_save {
-            return Ok(None);
-        }
-        let ended_ms = unix_ms(context.clock.wall_time());
-        let scan = LeftoverScan { state_time: self.state_time(), entries_max: ENTRIES_MAX };
-        let state = scan.run(&open_directory(CWD, root.own_files.join(KEPT_SCRATCH))?)?;
-        // Neither count includes the root. A new state has the three directories.
-        let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
-        if !state.has_new_file && state.entries == staged {
-            return Ok(None);
-        }
-        let versions = self.versions.encode();
-        self.check_size(context, action, &state, &versions)?;
-        if let Some(why) = self.ambiguity(times) {
-            return Err(ExecError::InvalidOutput(why.to_owned()));
-        }
-        Ok(Some(CheckedState { leftovers: state, versions, ended_ms }))
-    }
-
-    /// Stores the files of the new state.
+    /// Stores the files of the new state, if there is one. No process may be alive. The error says
+    /// why the state is not saved.
     pub(crate) fn collect(
         &self,
         context: &WorkerContext,
         job: &WorkerJob,
         root: &ExecRoot,
-        CheckedState { leftovers: state, versions, ended_ms }: CheckedState,
+        times: &TimeReport,
         run_time: Duration,
-    ) -> Result<CollectedState, ExecError> {
+    ) -> Result<Option<CollectedState>, ExecError> {
         let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
+        let ended_ms = unix_ms(context.clock.wall_time());
+        let scratch = open_directory(&parent, KEPT_SCRATCH)?;
+        let scan = LeftoverScan { state_time: self.state_time(), entries_max: ENTRIES_MAX };
+        let state = scan.run(&scratch)?;
+        // Neither count includes the root. A new state has the three directories.
+        let staged = self.state().map_or(KEPT_DIRECTORIES.len() as u64, |it| it.size.entries - 1);
+        if !state.has_new_file && state.entries == staged {
+            return Ok(None);
+        }
+        self.check_size(context, action, &state)?;
+        self.check_times(times)?;
+        if *times == TimeReport::default() {
+            let path = action.sandbox.exec_root_path.as_ref().and_then(|path| path.to_str());
+            let run = BytecodeRun {
+                scratch: &scratch,
+                exec_root: &root.directory,
+                exec_root_path: path.unwrap_or(EXEC_ROOT),
+                input_time: self.input_time(),
+            };
+            state.new_bytecode.iter().for_each(|path| _ = run.bind_to_content(path));
+        }
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
         collector.function = action.digest.function();
         collector.may_adopt = context.may_adopt_files_of(action);
-        let (input_shift, bytes) = (self.input_shift, state.bytes);
-        let facts = WarmState { saves: self.saves() + 1, input_shift, ended_ms, bytes };
-        let record = store_state(&mut collector, versions, &facts)?;
-        let is_for_all = state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN;
-        Ok(CollectedState { record, bytes, is_for_all })
+        let facts = WarmState { saves: self.saves() + 1, ended_ms, bytes: state.bytes };
+        Ok(Some(CollectedState {
+            record: store_state(&mut collector, &facts)?,
+            facts,
+            predecessor: self.found.as_ref().map(|found| found.facts),
+            is_for_all: state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN,
+        }))
     }
 
     fn check_size(
@@ -270,12 +232,9 @@ impl WarmRun {
         context: &WorkerContext,
         action: &PreparedAction,
         state: &Leftovers,
-        versions: &[u8],
     ) -> Result<(), ExecError> {
         let bytes_max = BYTES_MAX.min(context.disk().limit() / STORE_DIVISOR);
-        let exceeds = |entries: u64, bytes: u64| {
-            entries > ENTRIES_MAX || bytes > bytes_max || versions.len() as u64 > VERSIONS_BYTES_MAX
-        };
+        let exceeds = |entries: u64, bytes: u64| entries > ENTRIES_MAX || bytes > bytes_max;
         if !exceeds(state.entries, state.bytes) {
             return Ok(());
         }
@@ -283,17 +242,15 @@ impl WarmRun {
         if self.state().is_some_and(|start| exceeds(2 * start.size.entries, 2 * start.size.bytes)) {
             self.drop_state(action);
         }
-        Err(ExecError::TooLarge(format!(
-            "it exceeds {ENTRIES_MAX} entries or {bytes_max} bytes, or has seen too many inputs"
-        )))
+        Err(ExecError::TooLarge(format!("it exceeds {ENTRIES_MAX} entries or {bytes_max} bytes")))
     }
 
-    /// Step 5. The shared state is replaced by its own successor, or by a larger one.
+    /// Step 4. The shared state is replaced by its own successor, or by a larger one.
     pub(crate) fn save(&self, action: &PreparedAction, state: &CollectedState) {
         put_record(action, self.command_key, &state.record);
         let replaces = |(_, shared): (ActionResult, WarmState)| {
-            let is_successor = self.found.as_ref().is_some_and(|it| it.facts == shared);
-            shared.bytes <= state.bytes + if is_successor { SHARED_LOSS_BYTES_MAX } else { 0 }
+            let is_successor = state.predecessor == Some(shared);
+            shared.bytes <= state.facts.bytes + if is_successor { SHARED_LOSS_BYTES_MAX } else { 0 }
         };
         if state.is_for_all && get_record(action, self.shared_key).is_none_or(replaces) {
             put_record(action, self.shared_key, &state.record);
@@ -321,47 +278,35 @@ fn put_record(action: &PreparedAction, key: Digest, record: &ActionResult) {
     }
 }
 
-/// A state whose files are on this node, and the inputs that it has seen.
+/// A state whose files are on this node.
 fn read_state(
     context: &WorkerContext,
     action: &PreparedAction,
     key: Digest,
     (record, facts): (ActionResult, WarmState),
-) -> Option<(FoundState, InputVersions)> {
-    let parse = |digest: &Option<_>| parse_digest(key.function(), digest.as_ref(), "").ok();
-    let root = parse(&record.output_directories.first()?.root_directory_digest)?;
-    let versions = parse(&record.output_files.first()?.digest)?;
-    let versions = block_on(action.blobs.read(versions, VERSIONS_BYTES_MAX)).ok()?;
+) -> Option<FoundState> {
+    let root = record.output_directories.first()?.root_directory_digest.as_ref();
+    let root = parse_digest(key.function(), root, "").ok()?;
     let tree = read_tree(action, root, &context.limits, context.input_cache.as_ref()).ok()?;
     fetch_files(&tree, &action.blobs).ok().filter(Vec::is_empty)?;
     // A file that the action writes must not get a second that the state has seen.
     let next_second = (facts.ended_ms / 1000 + 1) * 1000 + TICK_MS;
     let wait = u64::try_from(next_second - unix_ms(context.clock.wall_time())).unwrap_or(0);
     thread::sleep((wait <= WAIT_MS_MAX).then(|| Duration::from_millis(wait))?);
-    Some((FoundState { key, tree, facts }, InputVersions::decode(&versions)))
+    Some(FoundState { key, tree, facts })
 }
 
 /// Stores the blobs of a state, and returns its record.
 fn store_state(
     collector: &mut OutputCollector<'_>,
-    versions: Vec<u8>,
     facts: &WarmState,
 ) -> Result<ActionResult, ExecError> {
     let path = KEPT_SCRATCH.to_owned();
     let output = OutputPath { location: path.clone(), path, kind: OutputKind::Directory };
     let location = OutputLocation { parent: collector.root, name: KEPT_SCRATCH, output: &output };
     let tree = collector.collect_directory(&location, OutputDirectoryFormat::TreeAndDirectory)?;
-    let digest = Some(digest_message(&collector.store_bytes(versions.into())?));
     collector.flush()?;
-    Ok(ActionResult {
-        output_directories: vec![tree],
-        output_files: vec![OutputFile {
-            path: "versions".to_owned(),
-            digest,
-            ..Default::default()
-        }],
-        ..record_of(facts)
-    })
+    Ok(ActionResult { output_directories: vec![tree], ..record_of(facts) })
 }
 
 /// A record without blobs.

@@ -327,7 +327,6 @@ fn run_action(
     // Before the report, on which the node goes on.
     let usage = reaper.kill_remaining().at(SandboxStep::Vanished)?;
     space.find_interruptions().at(SandboxStep::Vanished)?;
-    space.report.was_call_interrupted &= exit_code != 0 || !space.times.are_calls_restarted();
     Ok(ExitReport {
         exit_code,
         usage,

@@ -1,4 +1,4 @@
-//! Notices when an action that keeps its scratch directories gives a path a file with an old time.
+//! Notices when an action whose scratch directories are saved gives a path a file with an old time.
 //!
 //! Tools take a file with the same path, size and time for unchanged. The node chooses the times
 //! of what it stages, and new files get the current time. An action can make any other pair of a
@@ -27,19 +27,12 @@ use crate::{
 
 /// A directory with more entries is taken to contain an input.
 const ENTRIES_MAX: usize = 20_000;
-/// Go's runtime catches nearly all of the 64 signals.
-const GO_SIGNALS_MIN: u32 = 48;
 
 /// The watch of one run.
 pub(crate) struct TimeWatch {
     exec_root: PathBuf,
     /// In the clock of file times, which lags behind the precise one.
     started_seconds: i64,
-    /// The thread of the last call.
-    last_caller: u32,
-    has_go_caller: bool,
-    /// Whether another program with a signal handler has made a call.
-    has_other_handler: bool,
     pub(crate) report: TimeReport,
 }
 
@@ -48,29 +41,21 @@ impl TimeWatch {
         Self {
             exec_root: exec_root.to_owned(),
             started_seconds: clock_gettime(ClockId::RealtimeCoarse).tv_sec,
-            last_caller: 0,
-            has_go_caller: false,
-            has_other_handler: false,
             report: TimeReport { has_unseen_call: !has_listener, ..TimeReport::default() },
         }
     }
 
     pub(crate) fn observe(&mut self, pid: u32, call: &TimeCall) {
-        if std::mem::replace(&mut self.last_caller, pid) != pid {
-            let caught = caught_signals(pid).unwrap_or(1);
-            self.has_go_caller |= caught >= GO_SIGNALS_MIN;
-            self.has_other_handler |= (1..GO_SIGNALS_MIN).contains(&caught);
+        // One is enough, and the check may read a whole directory.
+        if self.report.has_moved_input
+            && !matches!(call, TimeCall::SetTime { .. } | TimeCall::Unknown)
+        {
+            return;
         }
         match self.check(pid, call) {
             Ok(moves_input) => self.report.has_moved_input |= moves_input,
             Err(_) => self.report.has_unseen_call = true,
         }
-    }
-
-    /// Whether interrupted calls can be ascribed to Go, which restarts them all. `go build` sets
-    /// thousands of times while its children exit, so few of its runs have no interruption.
-    pub(crate) const fn are_calls_restarted(&self) -> bool {
-        self.has_go_caller && !self.has_other_handler
     }
 
     /// Records a time that the call sets. Returns whether it gives an input another path.
@@ -84,8 +69,6 @@ impl TimeWatch {
                 }
                 Ok(false)
             }
-            // One is enough, and the check may read a whole directory.
-            _ if self.report.has_moved_input => Ok(true),
             TimeCall::Move(source) => self.has_input(&process.path(source)?),
             TimeCall::Exchange([one, other]) => {
                 Ok(self.has_input(&process.path(one)?)? || self.has_input(&process.path(other)?)?)
@@ -96,10 +79,11 @@ impl TimeWatch {
                     return Ok(false);
                 };
                 let target = process.own_path(&parent.join(process.text(target)?));
+                let plain = without_parents(&target);
                 // A link that dangles now may lead to an input once its directories exist.
                 Ok(self.is_in_exec_root(&parent)
                     || self.has_input(&target)?
-                    || self.has_input(&without_parents(&target))?)
+                    || plain != target && self.has_input(&plain)?)
             }
             TimeCall::Unknown => Err(ErrorKind::Unsupported.into()),
         }
@@ -183,12 +167,6 @@ impl Process {
         // This also removes the final slash after an empty name.
         replaced.as_deref().unwrap_or(path).components().collect()
     }
-}
-
-fn caught_signals(pid: u32) -> Option<u32> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
-    u64::from_str_radix(mask.trim(), 16).ok().map(u64::count_ones)
 }
 
 /// Removes each `..` with the name before it.

@@ -17,13 +17,13 @@ use crate::{
 pub(super) fn compile(abi: Option<CompatAbi>, mode: SandboxMode) -> Result<BpfProgram, String> {
     let unchecked_bytes = mode.unchecked_allocation_bytes.unwrap_or(0);
     let mut native = allocations::native_verdicts(unchecked_bytes)?;
-    if mode.keeps_scratch {
+    if mode.watches_times {
         native.extend(file_times::native_verdicts()?);
     }
     let mut sections = vec![(bpf::audit_arch(arch()?), native)];
     if let Some(abi) = abi {
         let mut compat = allocations::compat_verdicts(abi, unchecked_bytes)?;
-        if mode.keeps_scratch {
+        if mode.watches_times {
             compat.extend(file_times::always_stopped(abi.file_time_calls())?);
         }
         sections.push((abi.audit_arch(), compat));

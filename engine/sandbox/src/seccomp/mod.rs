@@ -191,7 +191,7 @@ impl SeccompFilters {
             SandboxMode { namespaces: true, .. } => &self.sandbox_with_namespaces,
             _ => &self.sandbox,
         })?;
-        if mode.unchecked_allocation_bytes.is_none() && !mode.keeps_scratch {
+        if mode.unchecked_allocation_bytes.is_none() && !mode.watches_times {
             return listener::install(&self.listener);
         }
         let program = listener::compile(CompatAbi::OF_THIS_MACHINE, mode);
@@ -654,10 +654,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_sandbox_that_keeps_its_scratch_waits_to_move_files_or_set_times() {
-        for (keeps_scratch, stopped) in [(false, ALLOW), (true, libc::SECCOMP_RET_USER_NOTIF)] {
+    fn only_a_watched_run_waits_to_move_files_or_set_times() {
+        for (watches_times, stopped) in [(false, ALLOW), (true, libc::SECCOMP_RET_USER_NOTIF)] {
             for (abi, utimensat) in [(CompatAbi::I386, 320), (CompatAbi::Arm, 348)] {
-                let mode = SandboxMode { keeps_scratch, ..SandboxMode::default() };
+                let mode = SandboxMode { watches_times, ..SandboxMode::default() };
                 let filter = listener::compile(Some(abi), mode).unwrap();
                 for (arch, number, third, expected) in [
                     (NATIVE, libc::SYS_utimensat, 0, ALLOW),
