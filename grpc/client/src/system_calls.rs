@@ -44,10 +44,6 @@ mod current {
         Ok(())
     }
 
-    pub(crate) fn parent_id() -> Option<u32> {
-        Some(std::os::unix::process::parent_id())
-    }
-
     /// Whether standard input is a terminal or /dev/null.
     pub(crate) fn is_input_a_device() -> bool {
         let input = io::stdin().as_fd().try_clone_to_owned().map(File::from);
@@ -85,10 +81,6 @@ mod current {
 
     pub(crate) fn create_file(path: &Path, _mode: u32) -> io::Result<File> {
         File::create_new(path)
-    }
-
-    pub(crate) const fn parent_id() -> Option<u32> {
-        None
     }
 
     pub(crate) fn is_input_a_device() -> bool {

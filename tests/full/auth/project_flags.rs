@@ -124,6 +124,12 @@ fn bazel_gets_no_token_while_its_command_line_has_the_headers_of_another_service
         assert!(output.contains(refusal) && !output.contains("secret"), "{words}: {output}");
         assert_eq!(output.contains("Bearer rf_"), refusal.is_empty(), "{words}: {output}");
     }
+    // On Windows, the lock file does not name the command.
+    let unnamed = format!(
+        "cp /bin/sh bazel; cd work; echo >~/lock
+        ~/bazel -c 'sh ~/server --output_base=$HOME; true' {header} --bes_backend=old"
+    );
+    assert!(team.shell.run(&unnamed).contains("--remote_header (the command line)"));
 }
 
 #[test]

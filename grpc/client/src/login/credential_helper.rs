@@ -5,7 +5,7 @@ use crate::{
     login::{netrc::netrc_authorization, project_flags::ProjectFlags},
     node_client::{
         ClientTlsArguments,
-        bazel_command::BazelCommand,
+        bazel_command::BazelServer,
         ci_job::CiJob,
         credentials::{connect_settings, variable},
         saved_login::{OTHER_JOB_TEXT, SavedLogin, login_directory},
@@ -13,7 +13,6 @@ use crate::{
     },
     output,
     private_files::rewrite_file,
-    system_calls::parent_id,
 };
 use anyhow::{Context, bail, ensure};
 use base::settings::NODE_VARIABLE;
@@ -62,17 +61,18 @@ pub(crate) fn run() -> anyhow::Result<()> {
 /// Fails if Bazel would send another service's headers. It makes no call without this helper.
 fn check_project(uri: &str) -> anyhow::Result<()> {
     let Some(root) = find_workspace() else { return Ok(()) };
-    let (command, is_for_events) = (BazelCommand::find(), uri.contains(EVENTS_SERVICE));
     // Bazel may import another login of this node than the one that commands use.
     let logins = SavedLogin::current().ok().flatten().into_iter().chain(SavedLogin::all());
     let logins = Vec::from_iter(logins.filter(|login| is_request_to(&login.node, uri)));
     let Some(node) = logins.first().map(|login| &login.node) else { return Ok(()) };
     let all = logins.iter().map(|login| ProjectFlags::read(login, &root));
     let mut all = all.collect::<anyhow::Result<Vec<_>>>()?;
-    let problem = all.iter_mut().find_map(|it| it.header_problem(command.as_ref(), is_for_events));
+    let (server, is_for_events) = (BazelServer::find(), uri.contains(EVENTS_SERVICE));
+    let commands = server.as_ref().map(|it| it.possible_commands(&root)).unwrap_or_default();
+    let problem = all.iter_mut().find_map(|it| it.header_problem(&commands, is_for_events));
     // A running server goes on trying to send a refused build's events, with that build's headers.
     let refusal = login_directory()?.join(REFUSAL_FILE);
-    let server = parent_id().map(|id| id.to_string());
+    let server = server.map(|server| server.id.to_string());
     let Some((headers, remedy)) = problem else {
         let age = || fs::metadata(&refusal).ok()?.modified().ok()?.elapsed().ok();
         let is_recent = is_for_events && age().is_some_and(|age| age < RETRIED_FOR);

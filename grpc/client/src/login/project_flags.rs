@@ -255,14 +255,14 @@ impl<'a> ProjectFlags<'a> {
     /// and what to do about them.
     pub(super) fn header_problem(
         &mut self,
-        command: Option<&BazelCommand>,
+        commands: &[BazelCommand],
         is_for_events: bool,
     ) -> Option<(String, String)> {
         let in_files = self.sent_headers();
         if !in_files.is_empty() {
             return Some((self.list(&in_files), self.leftover_remedy()));
         }
-        self.files.add_command(command?);
+        commands.iter().for_each(|command| self.files.add_command(command));
         let mut passed = self.sent_headers();
         passed.retain(|it| (it.name == "bes_header") == is_for_events);
         // Without another service, they are meant for the node or a proxy in front of it.

@@ -97,14 +97,14 @@ impl RcFiles {
 
     /// Adds the flags of a running command, and its `--bazelrc` files.
     pub(super) fn add_command(&mut self, command: &BazelCommand) {
-        let words = command.arguments();
+        let words = &command.arguments;
         for (at, word) in words.iter().enumerate() {
             let separate = || words.get(at + 1).filter(|_| word == "--bazelrc").map(String::as_str);
             if let Some(file) = word.strip_prefix("--bazelrc=").or_else(separate) {
                 self.add_file(&command.resolve(file));
             }
         }
-        self.add_options(Path::new(""), 0, "common", &words);
+        self.add_options(Path::new(""), 0, "common", words);
     }
 
     /// `first` is the first word of their line.

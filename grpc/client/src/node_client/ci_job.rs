@@ -1,13 +1,13 @@
 //! [`CiJob`]: the owner of a login that belongs to one checkout, so that jobs can share a runner.
 
-use crate::node_client::{bazel_command::BazelCommand, credentials::variable};
+use crate::node_client::{bazel_command::BazelServer, credentials::variable};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, path::PathBuf};
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
-/// They tell jobs apart on GitHub Actions, GitLab, Buildkite, Jenkins, Azure and CircleCI.
-const JOB_VARIABLES: [&str; 10] = [
+/// They tell the jobs of a CI system apart.
+const JOB_VARIABLES: [&str; 16] = [
     "GITHUB_RUN_ID",
     "GITHUB_RUN_ATTEMPT",
     "GITHUB_JOB",
@@ -18,6 +18,12 @@ const JOB_VARIABLES: [&str; 10] = [
     "BUILD_TAG",
     "SYSTEM_JOBID",
     "CIRCLE_WORKFLOW_JOB_ID",
+    "BITBUCKET_STEP_UUID",
+    "TRAVIS_JOB_ID",
+    "CODEBUILD_BUILD_ID",
+    "SEMAPHORE_JOB_ID",
+    "PROW_JOB_ID",
+    "CIRRUS_TASK_ID",
 ];
 /// Only this one tells the jobs of a GitHub matrix apart. Steps change it to keep Bazel alive.
 const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
@@ -68,7 +74,8 @@ impl CiJob {
 
     /// Whether the Bazel command that this credential helper serves certainly belongs to another.
     pub(crate) fn is_other_than_bazel_command(&self) -> bool {
-        let all = BazelCommand::find().into_iter().flat_map(|command| command.variables());
+        let command = BazelServer::find().and_then(|server| server.command());
+        let all = command.into_iter().flat_map(|command| command.variables);
         self.differs_from(&all.filter(|pair| !pair.1.is_empty() && is_job_variable(pair)).collect())
     }
 
