@@ -143,14 +143,15 @@ impl Secrets {
         }
     }
 
-    /// As [`Self::learn_variables`], but a value needs a name that says so. With the commands of
-    /// many actions, ordinary values would garble the messages of the others.
+    /// As [`Self::learn_variables`], but a value needs a name that says so, or the form of a token.
+    /// With the commands of many actions, ordinary values would garble the messages of the others.
     pub fn learn_credentials(&mut self, command: &Command) {
         let all = command.environment_variables.iter();
         let named = all.filter(|EnvironmentVariable { name, value }| {
             let names_file = FILE_ENDINGS.iter().any(|ending| name.ends_with(ending));
             is_secret_name(name) && !is_identifier(name, value) && !names_file
                 || !url_secrets(value).is_empty()
+                || !value.contains(['.', ' ']) && generated_parts(name, value).next().is_some()
         });
         let environment_variables = named.cloned().collect();
         self.learn_variables(&Command { environment_variables, ..Command::default() });

@@ -154,10 +154,13 @@ fn a_token_that_has_lost_its_quotes_is_masked() {
 }
 
 #[test]
-fn a_bystanders_variable_is_masked_only_if_its_name_says_so() {
+fn a_bystanders_variable_is_masked_only_if_its_name_or_its_form_says_so() {
     for (name, value, is_masked) in [
         ("API_TOKEN", "swordfish", true),
         ("DATABASE", "postgres://ci:swordfish@db", true),
+        ("UPLOAD", "k8Qz31xLm0PaW7vb", true),
+        ("GIT_COMMIT", "3f89685c29c3a1", false),
+        ("OUT", "bazel-out/k8-opt-exec-ST-d57f47055a04/bin", false),
         ("SORT_KEY", "timestamp", false),
         ("PASS_NAME", "inliner", false),
         ("KEY_FILE", "testdata/server.pem", false),
