@@ -233,6 +233,11 @@ impl GrpcClient {
         Ok(Self { transport, invocation, action: None })
     }
 
+    /// The same connection, whose calls belong to the build of `other`.
+    pub(crate) fn in_build_of(self, other: &Self) -> Self {
+        Self { invocation: other.invocation.clone(), ..self }
+    }
+
     /// The same connection, for the calls of one new action.
     pub(crate) fn for_action(&self) -> Self {
         let action = self.invocation.as_ref().map(|invocation| invocation.next_action());

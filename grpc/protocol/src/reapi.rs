@@ -56,14 +56,7 @@ pub fn parse_digest_function(wire: i32) -> Result<DigestFunction, Status> {
     }
 }
 
-/// A digest function as messages of the protocol name it.
-pub const fn digest_function_to_proto(function: DigestFunction) -> i32 {
-    use reapi::digest_function::Value;
-    match function {
-        DigestFunction::Sha256 => Value::Sha256 as i32,
-        DigestFunction::Blake3 => Value::Blake3 as i32,
-    }
-}
+pub use base::digest::digest_function_to_proto;
 
 /// A Digest message as a client sent it, valid or not.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -16,6 +16,8 @@ load(":rules.bzl", "shell")
 shell(name = "large", src = "in.txt", command = "(seq 1000000; cat $2) >$1")
 shell(name = "tree", src = ":large", command = "split -n 5 $2 $1/", is_directory = True)
 shell(name = "end", src = ":tree", command = "cat $2/* | tail -n 1 - /proc/uptime >$1")
+shell(name = "renamed", src = "in.txt", is_directory = True,
+    command = "touch $1/$(cat /proc/sys/kernel/random/uuid)")
 shell(name = "online", src = "in.txt", command = "tac $2 $2 >$1",
     exec_properties = {"network": "if-allowed"})
 shell(name = "failing", src = "in.txt", command = "exit 3", tags = ["manual"])
@@ -35,7 +37,7 @@ echo build --remote_executor=grpc://127.0.0.1:8980 >>.bazelrc
 const MORE: &str = r#"
 replay() { ringforge bench replay ~/$1 127.0.0.1:$2 --json "${@:4}" >~/$3.json; }
 replay recording 9093 cache; replay recording 9092 all --all-actions
-bazel clean; bazel build //... --remote_executor=grpc://127.0.0.1:9092 2>&1 | grep ', 4 remote\.'
+bazel clean; bazel build //... --remote_executor=grpc://127.0.0.1:9092 2>&1 | grep ', 5 remote\.'
 id=00000000-0000-4000-8000-000000000001
 bazel clean; ! bazel build -k //... //:failing --noremote_accept_cached --invocation_id=$id
 ringforge bench record ~/by-id --build $id; replay by-id 9092 failing
@@ -66,18 +68,18 @@ fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one
     assert_contains(
         &output,
         &[
-            "Recorded 4 actions",
+            "Recorded 5 actions",
             "It has your source code",
             "| new | 4 | cached |",
             "old, 1 ×, cold: it already had 100 % of the inputs",
-            "new, 1 ×, cold: actions with another exit code: 0; with other outputs: 1",
+            "new, 1 ×, cold: actions with another exit code: 0; with other outputs: 2",
             "//:end: bazel-out/k8-fastbuild/bin/end.out",
             "secrets or network: 1 more",
             "new: server CPU counts only ringforge (",
             "later actions: 1",
             "need --all-actions",
             "process 4194305 is gone",
-            "Recorded 5 actions",
+            "Recorded 6 actions",
             "File exists",
             "If it was evicted",
             "is damaged: blob",
@@ -88,9 +90,9 @@ fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one
     assert_eq!(read("work/load.svg").matches("<circle").count(), 2 * 2 * 3);
     // Hits and executions of the cold run, and of a cached one.
     for (name, expected) in [
-        ("cache", [[0.0, 0.0], [3.0, 0.0]]),
-        ("all", [[0.0, 4.0], [4.0, 0.0]]),
-        ("failing", [[0.0, 4.0], [3.0, 1.0]]),
+        ("cache", [[0.0, 0.0], [4.0, 0.0]]),
+        ("all", [[0.0, 5.0], [5.0, 0.0]]),
+        ("failing", [[0.0, 5.0], [4.0, 1.0]]),
     ] {
         let report: Value = serde_json::from_str(&read(&format!("{name}.json"))).unwrap();
         let counts = [0, 1].map(|at| ["hits", "executions"].map(|it| &report["runs"][at][it]));

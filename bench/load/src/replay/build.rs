@@ -76,9 +76,10 @@ impl Run<'_> {
     /// Replays one copy. Returns the critical path of its commands, in seconds.
     pub(super) async fn build(&self, salt: &[u8]) -> Result<f64> {
         let jobs = self.options.jobs as usize;
-        let mut clients = Vec::new();
-        for _ in 0..jobs.min(self.recording.actions().len()).div_ceil(JOBS_PER_CONNECTION).max(1) {
-            clients.push(self.server.connect(ClientStyle::default()).await?);
+        let connect = || self.server.connect(ClientStyle::default());
+        let mut clients = vec![connect().await?];
+        while clients.len() * JOBS_PER_CONNECTION < jobs.min(self.recording.actions().len()) {
+            clients.push(connect().await?.in_build_of(&clients[0]));
         }
         let can_execute = self.calls(&clients[0]).can_execute().await?;
         let build = Build {
@@ -131,55 +132,46 @@ impl Build<'_> {
         let digest = recording.function().digest(&encoded);
         let found = if message.do_not_cache { None } else { calls.look_up(digest).await? };
         tally.borrow_mut().hits += u64::from(found.is_some());
-        let (mut inputs, mut seconds) = (dependencies.parts(action.node), 0.0);
-        let result = match (found, action.result) {
-            (Some(result), _) => result,
+        let is_final = action.result.is_none_or(|result| dependencies.is_final(result));
+        let mut inputs = dependencies.parts(action.node);
+        match (found, action.result) {
+            (Some(result), _) => drop(self.download(calls, &result, is_final).await?),
             (None, _) if self.executes => {
                 self.upload(calls, inputs.collect(), (digest, encoded)).await?;
-                self.execute(calls, digest, &mut seconds).await?
+                let (result, seconds) = self.execute(calls, digest).await?;
+                let outputs = self.download(calls, &result, is_final).await?;
+                self.compare(action, result.exit_code, &outputs).await?;
+                return Ok(seconds);
             }
             (None, Some(result)) => {
                 // The first part of an action is its Command.
                 let blobs = inputs.next().into_iter().chain(dependencies.parts(result)).collect();
                 self.upload(calls, blobs, (digest, encoded)).await?;
                 calls.store(digest, ActionResult::decode(recording.read(result)?)?).await?;
-                return Ok(0.0);
             }
-            (None, None) => return Ok(0.0),
-        };
-        let is_final = action.result.is_none_or(|result| dependencies.is_final(result));
-        let outputs = self.download(calls, &result, is_final).await?;
-        if let Some(text) = self.difference(action, result.exit_code, &outputs).await? {
-            let is_exit_code = result.exit_code != action.exit_code;
-            let difference = Difference { action: action.name.clone(), is_exit_code, text };
-            tally.borrow_mut().differences.insert(action.node, difference);
+            (None, None) => {}
         }
-        Ok(seconds)
+        Ok(0.0)
     }
 
-    async fn execute(
-        &self,
-        calls: &Calls<'_>,
-        action: Digest,
-        seconds: &mut f32,
-    ) -> Result<ActionResult> {
+    /// Also returns the seconds of the command.
+    async fn execute(&self, calls: &Calls<'_>, action: Digest) -> Result<(ActionResult, f32)> {
         let response = calls.execute(action).await?;
         let status = response.status.unwrap_or_default();
         let (code, mut result) = (Code::from(status.code), response.result.unwrap_or_default());
         let has_ended = matches!(code, Code::Ok | Code::DeadlineExceeded);
         ensure!(has_ended, "Execute returned {code:?}: {}", status.message);
-        if code != Code::Ok && result.exit_code == 0 {
+        if code == Code::DeadlineExceeded {
             // Bazel reports a timeout as the signal SIGALRM.
             result.exit_code = 142;
         }
         let times = result.execution_metadata.as_ref().map(Timestamps::from_metadata);
         let stages = times.map(|times| times.stage_durations()).unwrap_or_default();
         let stages = stages.map(|stage| stage.unwrap_or_default().as_secs_f64());
-        *seconds = stages[2] as f32;
         let mut tally = self.run.tally.borrow_mut();
         tally.executions += 1;
         tally.stage_seconds.iter_mut().zip(stages).for_each(|(sum, stage)| *sum += stage);
-        Ok(result)
+        Ok((result, stages[2] as f32))
     }
 
     /// Makes sure that the server has these blobs, all below them, and the action.
@@ -238,7 +230,6 @@ impl Build<'_> {
         Ok(())
     }
 
-    /// Returns the sorted files of each output.
     async fn download(
         &self,
         calls: &Calls<'_>,
@@ -247,55 +238,66 @@ impl Build<'_> {
     ) -> Result<Outputs> {
         let outputs = self.outputs(result, async |tree| calls.download(tree, true).await).await?;
         let logs = [&result.stdout_digest, &result.stderr_digest].map(|log| self.parse(log));
-        let files = outputs.values().flatten().copied().filter(|_| is_final);
+        let files = outputs.files.iter().copied().filter(|_| is_final);
         let blobs = HashSet::<Digest>::from_iter(logs.into_iter().flatten().chain(files));
         let downloads = stream::iter(blobs).map(|digest| calls.download(digest, false));
         downloads.buffer_unordered(TRANSFERS_MAX).map_ok(drop).try_collect::<()>().await?;
         Ok(outputs)
     }
 
-    /// Servers encode equal trees differently, so only their files count.
     async fn outputs(
         &self,
         result: &ActionResult,
         read_tree: impl AsyncFn(Digest) -> Result<Bytes>,
     ) -> Result<Outputs> {
-        let mut outputs = Outputs::new();
+        let mut outputs = Outputs::default();
         for file in &result.output_files {
-            outputs.insert(file.path.clone(), Vec::from_iter(self.parse(&file.digest)));
+            outputs.files.extend(self.parse(&file.digest));
+            outputs.by_path.insert(file.path.clone(), Output::File(self.parse(&file.digest)));
+        }
+        #[expect(deprecated, reason = "servers before REAPI 2.1 set only these")]
+        let older = result.output_file_symlinks.iter().chain(&result.output_directory_symlinks);
+        for link in result.output_symlinks.iter().chain(older) {
+            outputs.by_path.insert(link.path.clone(), Output::Symlink(link.target.clone()));
         }
         for directory in &result.output_directories {
             let Some(digest) = self.parse(&directory.tree_digest) else { continue };
             let Tree { root, children } = Tree::decode(read_tree(digest).await?)?;
             let files = root.iter().chain(&children).flat_map(|directory| &directory.files);
-            let mut files = Vec::from_iter(files.filter_map(|file| self.parse(&file.digest)));
-            files.sort_unstable();
-            files.dedup();
-            outputs.insert(directory.path.clone(), files);
+            outputs.files.extend(files.filter_map(|file| self.parse(&file.digest)));
+            outputs.by_path.insert(directory.path.clone(), Output::Directory(root));
         }
         Ok(outputs)
     }
 
-    /// The exit code, or else the first output, that is not as recorded.
-    async fn difference(
+    /// Notes the exit code, or else the first output, that is not as recorded.
+    async fn compare(
         &self,
         action: &RecordedAction,
         exit_code: i32,
         outputs: &Outputs,
-    ) -> Result<Option<String>> {
-        let Run { recording, dependencies, .. } = self.run;
-        if exit_code != action.exit_code {
-            return Ok(Some(format!("exit code {exit_code}, not {}", action.exit_code)));
-        }
-        let Some(result) = action.result else { return Ok(None) };
-        let read_tree = async |tree| {
-            let node = dependencies.parts(result).find(|node| recording.digest(*node) == tree);
-            node.map_or(Ok(Bytes::new()), |node| recording.read(node))
+    ) -> Result<()> {
+        let Run { recording, dependencies, tally, .. } = self.run;
+        let is_exit_code = exit_code != action.exit_code;
+        let text = match action.result {
+            _ if is_exit_code => Some(format!("exit code {exit_code}, not {}", action.exit_code)),
+            None => None,
+            Some(result) => {
+                let read_tree = async |tree| {
+                    let node = dependencies.parts(result).find(|it| recording.digest(*it) == tree);
+                    node.map_or(Ok(Bytes::new()), |node| recording.read(node))
+                };
+                let recorded = ActionResult::decode(recording.read(result)?)?;
+                let (recorded, own) =
+                    (self.outputs(&recorded, read_tree).await?.by_path, &outputs.by_path);
+                let mut paths = recorded.keys().chain(own.keys());
+                paths.find(|path| recorded.get(*path) != own.get(*path)).cloned()
+            }
         };
-        let recorded = ActionResult::decode(recording.read(result)?)?;
-        let recorded = self.outputs(&recorded, read_tree).await?;
-        let mut paths = recorded.keys().chain(outputs.keys());
-        Ok(paths.find(|path| recorded.get(*path) != outputs.get(*path)).cloned())
+        let difference =
+            text.map(|text| Difference { action: action.name.clone(), is_exit_code, text });
+        tally.borrow_mut().differences.extend(difference.map(|it| (action.node, it)));
+        Ok(())
     }
 
     fn parse(&self, digest: &Option<reapi::Digest>) -> Option<Digest> {
@@ -303,5 +305,17 @@ impl Build<'_> {
     }
 }
 
-/// By path.
-type Outputs = BTreeMap<String, Vec<Digest>>;
+#[derive(Default)]
+struct Outputs {
+    by_path: BTreeMap<String, Output>,
+    /// Also those in directories.
+    files: Vec<Digest>,
+}
+
+#[derive(PartialEq)]
+enum Output {
+    File(Option<Digest>),
+    Symlink(String),
+    /// Only the root, because servers list the others in different orders.
+    Directory(Option<reapi::Directory>),
+}

@@ -7,7 +7,9 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use base::digest::{Digest, DigestFunction, digest_from_proto, digest_message};
+use base::digest::{
+    Digest, DigestFunction, digest_from_proto, digest_function_to_proto, digest_message,
+};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use prost::Message;
@@ -59,7 +61,7 @@ impl Calls<'_> {
         let request = reapi::GetActionResultRequest {
             instance_name: self.instance.to_owned(),
             action_digest: Some(digest_message(&action)),
-            digest_function: self.function_number(),
+            digest_function: digest_function_to_proto(self.function),
             ..Default::default()
         };
         match self.unary(RpcMethod::GetActionResult, request).await {
@@ -73,7 +75,7 @@ impl Calls<'_> {
             instance_name: self.instance.to_owned(),
             action_digest: Some(digest_message(&action)),
             action_result: Some(result),
-            digest_function: self.function_number(),
+            digest_function: digest_function_to_proto(self.function),
             ..Default::default()
         };
         self.unary::<reapi::ActionResult>(RpcMethod::UpdateActionResult, request).await.map(drop)
@@ -85,7 +87,7 @@ impl Calls<'_> {
             let request = reapi::FindMissingBlobsRequest {
                 instance_name: self.instance.to_owned(),
                 blob_digests: part.iter().map(digest_message).collect(),
-                digest_function: self.function_number(),
+                digest_function: digest_function_to_proto(self.function),
             };
             let response: reapi::FindMissingBlobsResponse =
                 self.unary(RpcMethod::FindMissingBlobs, request).await?;
@@ -131,7 +133,7 @@ impl Calls<'_> {
         let request = reapi::ExecuteRequest {
             instance_name: self.instance.to_owned(),
             action_digest: Some(digest_message(&action)),
-            digest_function: self.function_number(),
+            digest_function: digest_function_to_proto(self.function),
             ..Default::default()
         };
         let execute = async || {
@@ -181,13 +183,6 @@ impl Calls<'_> {
         *traffic.latencies.entry(method).or_insert_with(new) +=
             started.elapsed().as_micros() as u64;
         outcome
-    }
-
-    fn function_number(&self) -> i32 {
-        match self.function {
-            DigestFunction::Sha256 => reapi::digest_function::Value::Sha256.into(),
-            DigestFunction::Blake3 => reapi::digest_function::Value::Blake3.into(),
-        }
     }
 
     fn resource_name(&self, upload: &str, digest: Digest) -> String {

@@ -37,6 +37,8 @@ use crate::{
 
 /// Cached builds repeat for this long, because CPU time is counted in steps of 10 ms.
 const CACHED_TIME_MIN: Duration = Duration::from_secs(2);
+/// Servers clean up and save records after a build. That work belongs to this run, not the next.
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReplayOptions {
@@ -149,9 +151,14 @@ impl Turn<'_> {
             };
             builds.extend(try_join_all(self.salts.iter().map(build)).await?);
         }
+        let wall = started.elapsed();
+        let client_cpu = own_cpu_time()?.saturating_sub(own_before);
+        if self.pid.is_some() {
+            tokio::time::sleep(SETTLE_TIME).await;
+        }
         let times = RunTimes {
-            wall: started.elapsed(),
-            client_cpu: own_cpu_time()?.saturating_sub(own_before),
+            wall,
+            client_cpu,
             server_cpu: server_cpu().zip(server_before).map(|(end, it)| end.saturating_sub(it)),
             builds,
         };

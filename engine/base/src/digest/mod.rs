@@ -32,6 +32,16 @@ pub enum DigestFunction {
     Blake3 = 2,
 }
 
+/// A digest function as messages of the protocol name it.
+#[must_use]
+pub const fn digest_function_to_proto(function: DigestFunction) -> i32 {
+    use reapi::digest_function::Value;
+    match function {
+        DigestFunction::Sha256 => Value::Sha256 as i32,
+        DigestFunction::Blake3 => Value::Blake3 as i32,
+    }
+}
+
 /// A digest as a REAPI message.
 #[must_use]
 pub fn digest_message(digest: &Digest) -> reapi::Digest {

@@ -48,7 +48,7 @@ pub(crate) struct RecordArguments {
 struct Listing {
     actions: Vec<ExecutedAction>,
     instance: String,
-    /// Those that were cached, or ran on the client.
+    /// Those that were cached, ran on the client, or have no exit code.
     others: u64,
 }
 
@@ -82,7 +82,7 @@ pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
     let failed = all.iter().filter(|it| it.exit_code != 0).count() as u64;
     for (count, what) in [
         (failed, "Failed, so the build may lack later actions"),
-        (others, "Left out, because they were cached or ran on the client"),
+        (others, "Left out, because they were cached, ran on the client or did not end"),
         (outside, "Replayed only with --all-actions, because they have secrets or a network"),
         (unknown, "Without a cached result, so that nothing waits for their outputs"),
     ] {
@@ -136,7 +136,9 @@ async fn list_build(node: &NodeClient, id: String) -> anyhow::Result<Listing> {
     report.executions.sort_by_key(|it| it.action.as_ref().map(|action| action.looked_up_ms));
     let mut actions = Vec::new();
     for listed in &report.executions {
-        let Some(action) = listed.action.as_ref().filter(|it| !it.pool.is_empty()) else {
+        let Some(action) =
+            listed.action.as_ref().filter(|it| !it.pool.is_empty() && it.error.is_empty())
+        else {
             continue;
         };
         actions.push(ExecutedAction {
