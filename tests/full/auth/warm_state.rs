@@ -216,6 +216,21 @@ async fn python_gets_no_bytecode_of_another_source_however_a_run_has_reached_tha
 }
 
 #[tokio::test]
+async fn python_gets_no_bytecode_that_another_command_has_compiled() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let python = |arguments: &str, source: &'static str| {
+        job(&format!("PYTHONPYCACHEPREFIX=/tmp/pyc /usr/bin/python3 {arguments}"))
+            .inputs(InputTree::new().file("m.py", source))
+    };
+    let unchecked = "-m compileall --invalidation-mode unchecked-hash m.py";
+    client.expect_success(&python(unchecked, "print(1)")).await;
+    assert_eq!(client.stdout(&python("-c 'import m'", "print(1 is 2)")).await, "False\n");
+    client.expect_failure(&python("-W error -c 'import m'", "print(1 is 2)")).await;
+}
+
+#[tokio::test]
 async fn python_keeps_its_bytecode_when_other_inputs_change() {
     require_root!();
     let node = Node::temporary(&[]);

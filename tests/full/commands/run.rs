@@ -306,13 +306,35 @@ fn the_output_of_a_discarded_run_is_not_mixed_with_that_of_the_result() {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
     assert!(stderr.any(|line| line == "warm"));
-    until("the warm run is ended", || {
-        Command::new("pkill").args(["-xf", "sleep 600.97"]).status().unwrap().success()
-    });
+    let end_warm_run = || {
+        until("the warm run is ended", || {
+            Command::new("pkill").args(["-xf", "sleep 600.97"]).status().unwrap().success()
+        });
+    };
+    end_warm_run();
     let rest = Vec::from_iter(stderr);
     assert!(
         rest.len() == 2 && rest[0].contains("restarts") && rest[1] == "the cold run",
         "{rest:?}"
     );
     assert_eq!(child.wait_with_output().unwrap().stdout, b"the cold run\n");
+
+    // The second run prints nothing.
+    let script = "if [ -e /tmp/g ]; then echo warm >&2; exec sleep 600.97; fi; touch /tmp/g";
+    let mut command = node.command("run");
+    command.args([
+        "--again",
+        "--quiet",
+        "--platform=recycle-runner=true",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
+    assert!(command.output().unwrap().status.success());
+    let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(stderr.any(|line| line == "warm"));
+    end_warm_run();
+    assert!(stderr.any(|line| line.contains("restarts")) && child.wait().unwrap().success());
 }

@@ -23,7 +23,9 @@ pub(super) struct Leftovers {
     pub(super) bytes: u64,
     /// Whether a file was written. Directories do not tell: a temporary file changes their time.
     pub(super) has_new_file: bool,
-    /// The paths of the written files that end with `.pyc`.
+    /// Whether the name of any file ends with `.pyc`.
+    pub(super) has_bytecode: bool,
+    /// The paths of those that were written.
     pub(super) new_bytecode: Vec<String>,
 }
 
@@ -56,7 +58,9 @@ impl LeftoverScan {
                 found.bytes = found.bytes.saturating_add(stat.st_size.unsigned_abs());
                 let is_new = self.state_time != InputTime(stat.st_mtime);
                 found.has_new_file |= is_new;
-                if is_new && name.to_bytes().ends_with(b".pyc") && path.len() < PATH_BYTES_MAX {
+                let is_bytecode = name.to_bytes().ends_with(b".pyc");
+                found.has_bytecode |= is_bytecode;
+                if is_new && is_bytecode && path.len() < PATH_BYTES_MAX {
                     found.new_bytecode.push(format!("{path}{}", name.to_string_lossy()));
                 }
             }

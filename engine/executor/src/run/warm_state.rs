@@ -223,7 +223,9 @@ impl WarmRun {
             record: store_state(&mut collector, &facts)?,
             facts,
             predecessor: self.found.as_ref().map(|found| found.facts),
-            is_for_all: state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN,
+            // Python does not note the options with which it has compiled a module.
+            is_for_all: !state.has_bytecode
+                && (state.entries <= SHARED_ENTRIES_MAX || run_time >= LONG_RUN_MIN),
         }))
     }
 

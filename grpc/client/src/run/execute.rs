@@ -204,11 +204,17 @@ impl ExecutionStream<'_> {
 
     /// Prints the output that was not printed while the action ran.
     async fn print_remaining_output(
-        self,
+        mut self,
         function: DigestFunction,
         response: &ExecuteResponse,
     ) -> anyhow::Result<()> {
         let result = response.result.clone().unwrap_or_default();
+        let has_output = result.stdout_digest.is_some() || result.stderr_digest.is_some();
+        if !has_output && response.status.as_ref().is_some_and(|status| status.code != 0) {
+            // The node has given the action up, so nothing replaces what was printed.
+            self.stdout.end().await?;
+            return Ok(self.stderr.end().await?);
+        }
         let (stdout, stderr) = (result.stdout_digest.as_ref(), result.stderr_digest.as_ref());
         self.stdout.finish(self.node, &result.stdout_raw, (function, stdout)).await?;
         self.stderr.finish(self.node, &result.stderr_raw, (function, stderr)).await

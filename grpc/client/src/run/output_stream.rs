@@ -119,6 +119,17 @@ impl StreamPrinter {
         Ok(())
     }
 
+    /// Waits for the end of the live output.
+    ///
+    /// # Errors
+    /// The output can't be printed.
+    pub(crate) async fn end(&mut self) -> Result<(), PrintError> {
+        let Some(mut reader) = self.reader.take() else { return Ok(()) };
+        let ended = timeout(LAST_OUTPUT_TIMEOUT, &mut reader).await;
+        reader.abort();
+        ended.map_or(Ok(()), reader_result)
+    }
+
     /// Prints what is left of the complete output, after the action has ended.
     ///
     /// # Errors
@@ -129,16 +140,7 @@ impl StreamPrinter {
         raw: &Bytes,
         (function, stored): (DigestFunction, Option<&reapi::Digest>),
     ) -> anyhow::Result<()> {
-        if let Some(mut reader) = self.reader.take() {
-            match timeout(LAST_OUTPUT_TIMEOUT, &mut reader).await {
-                Ok(result) => reader_result(result)?,
-                Err(_) => reader.abort(),
-            }
-        }
-        // An action that the node has given up has no output to compare with.
-        if stored.is_none() && raw.is_empty() {
-            return Ok(());
-        }
+        self.end().await?;
         let stored = stored.map(|it| Digest::parse(function, &it.hash, it.size_bytes));
         let stored = stored.transpose()?.filter(|_| raw.is_empty());
         let missing = || format!("{}: the output", node.address);
