@@ -1,9 +1,9 @@
 //! Keeps the bytecode in a warm state valid, although each run's inputs have another time.
 //!
 //! Python notes the time and size of a source in its bytecode. It also accepts a hash of the source
-//! in their place, and then keeps to that form (PEP 552), but has no option to begin with it. So the
-//! node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an input.
-//! Whatever it leaves alone is only compiled again.
+//! in their place, and then keeps to that form (PEP 552), but has no option to begin with it. So
+//! the node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an
+//! input. Whatever it leaves alone is only compiled again.
 
 use crate::inputs::tree_writer::InputTime;
 use rustix::{

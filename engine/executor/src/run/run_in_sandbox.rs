@@ -195,13 +195,7 @@ impl ActionRun<'_> {
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
-        if let Some(warm) = &self.warm {
-            self.usage.warm_start.get_or_insert_default().saves = warm.saves();
-        }
-        match stored.is_ok() && self.result.exit_code == 0 && !self.is_doubtful {
-            true => self.collect_state(&root, &times),
-            false => self.new_state = None,
-        }
+        self.end_warm_run(&root, &times, stored.is_ok());
         self.record_used_inputs(&mut root, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
@@ -335,6 +329,15 @@ impl ActionRun<'_> {
         self.times.input_fetch_completed = first.input_fetch_completed;
         self.times.execution_start = first.execution_start;
         Ok((root, end, lost.unwrap_or_default()))
+    }
+
+    fn end_warm_run(&mut self, root: &ExecRoot, times: &TimeReport, has_result: bool) {
+        let Some(warm) = &self.warm else { return };
+        self.usage.warm_start.get_or_insert_default().saves = warm.saves();
+        match has_result && self.result.exit_code == 0 && !self.is_doubtful {
+            true => self.collect_state(root, times),
+            false => self.new_state = None,
+        }
     }
 
     /// After a run that has succeeded.

@@ -2,8 +2,8 @@
 //! state is a tree in the CAS, so it is staged, replicated and evicted like any other.
 //!
 //! 1. Find the state that the same command has left, or else the shared one of its platform.
-//! 2. Choose a time for the inputs that no other run has. Tools take a file with the same name, size
-//!    and time for unchanged. One time for all inputs keeps `make` from regenerating.
+//! 2. Choose a time for the inputs that no other run has. Tools take a file with the same name,
+//!    size and time for unchanged. One time for all inputs keeps `make` from regenerating.
 //! 3. Stage the state beside the inputs, with an earlier time than theirs, and run the command.
 //! 4. If the run has succeeded and changed the state, and its caller may store results, save it.
 //!    What other callers leave is discarded, so their results can be shared. So is the state of a

@@ -41,7 +41,7 @@ impl BazelServer {
         Some(Self { id, output_base: output_base.map(PathBuf::from) })
     }
 
-    /// Bazel notes the command that it serves in the lock file of its output base, except on Windows.
+    /// Bazel notes its command in the lock file of its output base, except on Windows.
     pub(crate) fn command(&self) -> Option<BazelCommand> {
         let lock = fs::read(self.output_base.as_ref()?.join("lock")).ok()?;
         let lock = String::from_utf8_lossy(&lock);
