@@ -249,6 +249,19 @@ async fn python_keeps_its_bytecode_when_other_inputs_change() {
 }
 
 #[tokio::test]
+async fn python_runs_an_edited_module_although_it_is_told_not_to_check_hashes() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "PYTHONPYCACHEPREFIX=/tmp/pyc \
+        /usr/bin/python3 -S --check-hash-based-pycs never -c 'import m'";
+    for number in [1, 2, 1] {
+        let inputs = InputTree::new().file("m.py", format!("print({number})"));
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, format!("{number}\n"));
+    }
+}
+
+#[tokio::test]
 async fn an_input_that_is_moved_over_another_is_not_mistaken_for_it() {
     require_root!();
     let node = Node::temporary(&[]);

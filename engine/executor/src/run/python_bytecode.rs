@@ -4,12 +4,19 @@
 //! in their place, and then keeps to that form (PEP 552), but has no option to begin with it. So
 //! the node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an
 //! input. Whatever it leaves alone is only compiled again.
+//!
+//! Python can be told not to check such hashes, so the node also does, before each run.
 
-use crate::inputs::tree_writer::InputTime;
+use crate::inputs::{
+    tree::{Node, Tree},
+    tree_writer::InputTime,
+};
+use action::{ExecError, PreparedAction};
 use rustix::{
     fd::OwnedFd,
-    fs::{Mode, OFlags, ResolveFlags},
+    fs::{AtFlags, Mode, OFlags, ResolveFlags},
 };
+use sandbox::EXEC_ROOT;
 use siphasher::sip::{SipHasher13, SipHasher24};
 use std::{
     fs::File,
@@ -24,35 +31,81 @@ const FIRST_SIPHASH_13_MAGIC: u16 = 3450;
 const CHECKED_HASH: u32 = 0b11;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// What a run has left. It must not have moved an input or set a time, because then the source
-/// at a path may not be the one that was compiled.
-pub(super) struct BytecodeRun<'a> {
-    pub(super) scratch: &'a OwnedFd,
-    pub(super) exec_root: &'a OwnedFd,
-    /// Where the action has seen `exec_root`.
-    pub(super) exec_root_path: &'a str,
-    pub(super) input_time: InputTime,
+/// The directories of a run, while none of its processes is alive.
+pub(super) struct Bytecode<'a> {
+    scratch: &'a OwnedFd,
+    exec_root: &'a OwnedFd,
+    /// Where the action sees `exec_root`.
+    exec_root_path: &'a str,
 }
 
-impl BytecodeRun<'_> {
-    /// `path` is that of a `.pyc` file in `scratch`. `None` if it stays as it is.
-    pub(super) fn bind_to_content(&self, path: &str) -> Option<()> {
+impl<'a> Bytecode<'a> {
+    pub(super) fn new(
+        action: &'a PreparedAction,
+        scratch: &'a OwnedFd,
+        exec_root: &'a OwnedFd,
+    ) -> Self {
+        let path = action.sandbox.exec_root_path.as_ref().and_then(|path| path.to_str());
+        Self { scratch, exec_root, exec_root_path: path.unwrap_or(EXEC_ROOT) }
+    }
+
+    /// `path` is that of a `.pyc` file in `scratch`. `None` if it stays as it is. The run must not
+    /// have moved an input or set a time, or else another source may have been compiled.
+    pub(super) fn bind_to_content(&self, path: &str, input_time: InputTime) -> Option<()> {
         let source_path = source_of(path, self.exec_root_path)?;
         let (file, code) = read(self.scratch, path, OFlags::RDWR)?;
         let (source_file, source) = read(self.exec_root, &source_path, OFlags::RDONLY)?;
-        let [magic, flags, time, size] = code.as_chunks().0.first_chunk()?.map(u32::from_le_bytes);
-        let is_current = (flags, i64::from(time), size as usize)
-            == (0, self.input_time.0, source.len())
-            && source_file.metadata().ok()?.mtime() == self.input_time.0
+        let [magic, flags, time, size] = header(&code)?;
+        let is_current = (flags, i64::from(time), size as usize) == (0, input_time.0, source.len())
+            && source_file.metadata().ok()?.mtime() == input_time.0
             && has_text(&code, &format!("{}/{source_path}", self.exec_root_path));
-        let hash = match is_current.then_some(magic as u16)? {
-            ..FIRST_MAGIC => return None,
-            FIRST_MAGIC..FIRST_SIPHASH_13_MAGIC => {
-                SipHasher24::new_with_keys(magic.into(), 0).hash(&source)
-            }
-            _ => SipHasher13::new_with_keys(magic.into(), 0).hash(&source),
-        };
+        let hash = is_current.then(|| source_hash(magic, &source))??;
         file.write_all_at(&[&CHECKED_HASH.to_le_bytes()[..], &hash.to_le_bytes()].concat(), 4).ok()
+    }
+
+    /// Removes the staged files that have the hash of another source than the input.
+    pub(super) fn remove_outdated(&self, state: &Tree) -> Result<(), ExecError> {
+        let mut directories = vec![(String::new(), state)];
+        while let Some((parent, tree)) = directories.pop() {
+            for entry in &tree.entries {
+                let path = || format!("{parent}{}", entry.name);
+                match &entry.node {
+                    Node::Directory(child) => directories.push((path() + "/", child)),
+                    Node::File(_) if entry.name.ends_with(".pyc") && self.is_outdated(&path()) => {
+                        rustix::fs::unlinkat(self.scratch, path(), AtFlags::empty())?;
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_outdated(&self, path: &str) -> bool {
+        let differs = || {
+            let source_path = source_of(path, self.exec_root_path)?;
+            let [magic, flags, low, high] = header(&read(self.scratch, path, OFlags::RDONLY)?.1)?;
+            let source = || read(self.exec_root, &source_path, OFlags::RDONLY);
+            let hash = || source_hash(magic, &source()?.1);
+            Some(flags != 0 && hash() != Some(u64::from(high) << 32 | u64::from(low)))
+        };
+        differs().unwrap_or(false)
+    }
+}
+
+/// The magic number, the flags, and either a time and a size or the halves of a hash.
+fn header(code: &[u8]) -> Option<[u32; 4]> {
+    Some(code.as_chunks().0.first_chunk()?.map(u32::from_le_bytes))
+}
+
+fn source_hash(magic: u32, source: &[u8]) -> Option<u64> {
+    let key = u64::from(magic);
+    match magic as u16 {
+        ..FIRST_MAGIC => None,
+        FIRST_MAGIC..FIRST_SIPHASH_13_MAGIC => {
+            Some(SipHasher24::new_with_keys(key, 0).hash(source))
+        }
+        _ => Some(SipHasher13::new_with_keys(key, 0).hash(source)),
     }
 }
 

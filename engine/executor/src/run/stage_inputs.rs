@@ -27,7 +27,9 @@ use crate::{
         tree_writer::{InputTime, TreeWriter},
     },
     reuse::Candidate,
-    run::{context::WorkerContext, slot::WorkerSlot, warm_state::WarmRun},
+    run::{
+        context::WorkerContext, python_bytecode::Bytecode, slot::WorkerSlot, warm_state::WarmRun,
+    },
 };
 use action::{ExecError, PreparedAction};
 use rustix::{
@@ -200,6 +202,9 @@ impl InputStager<'_> {
         }
         self.add_tree(&mut root, NESTED_ROOT, inputs, warm.input_time(), pool)?;
         root.directory = open_directory(&root.directory, NESTED_ROOT)?;
+        if let Some(state) = warm.state() {
+            Bytecode::new(self.action, &scratch, &root.directory).remove_outdated(state)?;
+        }
         Ok(root)
     }
 

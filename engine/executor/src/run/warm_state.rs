@@ -23,7 +23,7 @@ use crate::{
     run::{
         context::WorkerContext,
         leftover_scan::{LeftoverScan, Leftovers},
-        python_bytecode::BytecodeRun,
+        python_bytecode::Bytecode,
     },
 };
 use action::{
@@ -40,7 +40,7 @@ use proto::{
     reapi::{ActionResult, ExecutedActionMetadata, command::OutputDirectoryFormat},
 };
 use rustix::fs::CWD;
-use sandbox::{EXEC_ROOT, KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
+use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
 use scheduler::WorkerJob;
 use std::{sync::Arc, thread, time::Duration};
 
@@ -205,14 +205,9 @@ impl WarmRun {
         self.check_size(context, action, &state)?;
         self.check_times(times)?;
         if *times == TimeReport::default() {
-            let path = action.sandbox.exec_root_path.as_ref().and_then(|path| path.to_str());
-            let run = BytecodeRun {
-                scratch: &scratch,
-                exec_root: &root.directory,
-                exec_root_path: path.unwrap_or(EXEC_ROOT),
-                input_time: self.input_time(),
-            };
-            state.new_bytecode.iter().for_each(|path| _ = run.bind_to_content(path));
+            let (bytecode, time) =
+                (Bytecode::new(action, &scratch, &root.directory), self.input_time());
+            state.new_bytecode.iter().for_each(|path| _ = bytecode.bind_to_content(path, time));
         }
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
