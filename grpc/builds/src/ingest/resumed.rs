@@ -6,6 +6,28 @@ use reports::{
     secrets::{Secrets, fingerprints::Fingerprints},
     summaries::source,
 };
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// A stream often resumes just when the node indexes its builds, or moves them to another disk.
+/// Without the answer, the rest of its console would be withheld for good.
+async fn once_available<T, F: Future<Output = Result<T, Status>>>(
+    query: impl Fn() -> F,
+) -> Result<T, Status> {
+    let started = Instant::now();
+    loop {
+        match query().await {
+            Err(status)
+                if status.code() == Code::Unavailable && started.elapsed() < RETRY_TIME_MAX => {}
+            outcome => return outcome,
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
 
 /// The instance in which an earlier stream began this invocation; empty if no node knows.
 pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> String {
@@ -13,18 +35,40 @@ pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> 
     let is_same = |known: &InvocationSource| {
         (&known.id, &known.caller, &known.build_id) == (&own.id, &own.caller, &own.build_id)
     };
-    let replicas = context.find_replicas(name, false, is_same).await;
+    let replicas = once_available(|| context.find_replicas(name.clone(), false, is_same)).await;
     let replicas = replicas.map(|found| found.responses).unwrap_or_default();
     replicas.first().map(|(_, summary)| source(summary).instance_name.clone()).unwrap_or_default()
 }
 
 /// The values that the build has declared.
 pub(super) async fn secrets(context: &BuildContext, own: &InvocationSource) -> Secrets {
-    let stored = context.fingerprints(&own.instance_name, &own.id).await;
+    let stored = once_available(|| context.fingerprints(&own.instance_name, &own.id)).await;
     let error = stored.as_ref().err().map_or("its first events are lost", |it| it.message());
     let stored = stored.clone().ok().flatten().unwrap_or_else(|| {
         tracing::warn!(build = own.id, error, "the rest of a console log is withheld");
         Fingerprints::unknown().into()
     });
     Secrets::new(&context.shown_variables, [Some(stored)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_unavailable_store_is_asked_again_and_not_forever() {
+        for (code, failures, expected) in [
+            (Code::Unavailable, 3, (true, 4)),
+            (Code::Unavailable, u32::MAX, (false, 101)),
+            (Code::DataLoss, 3, (false, 1)),
+        ] {
+            let calls = Cell::new(0);
+            let query = || async {
+                let earlier = calls.replace(calls.get() + 1);
+                if earlier < failures { Err(Status::new(code, "")) } else { Ok(()) }
+            };
+            assert_eq!((once_available(query).await.is_ok(), calls.get()), expected, "{code}");
+        }
+    }
 }
