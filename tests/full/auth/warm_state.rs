@@ -227,7 +227,8 @@ async fn python_gets_no_bytecode_that_another_command_has_compiled() {
     let unchecked = "-m compileall --invalidation-mode unchecked-hash m.py";
     client.expect_success(&python(unchecked, "print(1)")).await;
     assert_eq!(client.stdout(&python("-c 'import m'", "print(1 is 2)")).await, "False\n");
-    client.expect_failure(&python("-W error -c 'import m'", "print(1 is 2)")).await;
+    let strict = client.run(&python("-W error -c 'import m'", "print(1 is 2)")).await;
+    assert_eq!(strict.result.unwrap().exit_code, 1);
 }
 
 #[tokio::test]
