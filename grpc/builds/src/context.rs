@@ -8,6 +8,7 @@ use crate::{
     calls::BuildLogs,
     disk_builds::{DiskBuilds, THREADS},
     findings::Findings,
+    ingest::broken_streams::BrokenStreams,
     recorder::Recorder,
     replication::Replicator,
     store::{BuildStore, Retention},
@@ -79,6 +80,7 @@ pub struct SharedState {
     pub(crate) log_bytes_max: usize,
     pub(crate) shown_variables: Vec<String>,
     pub(crate) full_streams: Arc<Semaphore>,
+    pub(crate) broken_streams: BrokenStreams,
     pub(crate) kept_file_reads: Arc<Semaphore>,
     pub(crate) state_disk: StateDisk,
     pub(crate) disk_builds: Mutex<Arc<DiskBuilds>>,
@@ -97,6 +99,7 @@ impl BuildContext {
         let retention = Retention { age_max: config.retention, bytes_max: config.bytes_max };
         let store = BuildStore::new(config.state_disk.current(), node.node_id.clone(), retention);
         let context = Self(Arc::new(SharedState {
+            broken_streams: BrokenStreams::default(),
             replicator: Replicator::new(config.copies, config.out_after),
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
             log_bytes_max: config.memory_bytes / ANALYSES_MAX,

@@ -7,6 +7,7 @@
 //! 4. The batch is appended to the replicas, and then its events are acknowledged. If no node
 //!    stores it, they are acknowledged too and counted as dropped: a page must not fail a build.
 
+pub(crate) mod broken_streams;
 mod ci;
 mod command_line;
 mod console;
@@ -19,7 +20,10 @@ mod resumed;
 use crate::{
     BuildContext,
     events::limits::{drop_events, is_about_failure},
-    ingest::convert::{Converted, StreamFacts, convert, remote_instance_name},
+    ingest::{
+        broken_streams::BrokenStream,
+        convert::{Converted, StreamFacts, convert, remote_instance_name},
+    },
     nodes::Node,
     now_ms,
     store::Key,
@@ -150,6 +154,7 @@ struct Ingest {
     /// `None` beyond the limit on streams.
     full_stream: Option<OwnedSemaphorePermit>,
     next_sequence: Option<u64>,
+    is_complete: bool,
     facts: StreamFacts,
     batch: EventBatch,
     batch_bytes: usize,
@@ -188,7 +193,9 @@ impl Ingest {
             caller: caller.to_string(),
             build_id,
         };
-        let is_resumed = ordered.is_none_or(|ordered| ordered.sequence_number != 1);
+        let sequence = ordered.map_or(0, |ordered| ordered.sequence_number.unsigned_abs());
+        let is_resumed = sequence != 1;
+        let earlier = context.broken_streams.take(&own, sequence).filter(|_| is_resumed);
         let mut is_writable = true;
         if first.project_id.is_empty() {
             if !is_resumed {
@@ -199,14 +206,18 @@ impl Ingest {
                     started.as_ref().and_then(remote_instance_name).unwrap_or_default();
                 check_access(&own.instance_name)?;
             } else {
-                own.instance_name = resumed::instance(&context, &own).await;
+                own.instance_name = match &earlier {
+                    Some(earlier) => earlier.source.instance_name.clone(),
+                    None => resumed::instance(&context, &own).await,
+                };
                 is_writable = check_access(&own.instance_name).is_ok();
             }
         }
         let mut facts = StreamFacts::new(&own.instance_name);
-        facts.secrets = match is_resumed && is_writable {
-            true => resumed::secrets(&context, &own).await,
-            false => Secrets::new(&context.shown_variables, []),
+        facts.secrets = match earlier {
+            Some(earlier) => earlier.secrets,
+            None if is_resumed && is_writable => resumed::secrets(&context, &own).await,
+            None => Secrets::new(&context.shown_variables, []),
         };
         Ok(Self {
             full_stream: context.full_streams.clone().try_acquire_owned().ok(),
@@ -217,6 +228,7 @@ impl Ingest {
             source: is_writable.then_some(own),
             acknowledgements,
             next_sequence: None,
+            is_complete: false,
             batch: EventBatch::default(),
             batch_bytes: 0,
             due: Instant::now() + HEARTBEAT_INTERVAL,
@@ -235,6 +247,13 @@ impl Ingest {
         // The client of a node that stops resumes elsewhere.
         let is_stopping = *self.publisher.closing.borrow();
         self.flush(if is_stopping { StreamState::Open } else { StreamState::Broken }).await;
+        let is_resumable = !self.is_complete && self.lost.is_none();
+        if let Some((source, next_sequence)) =
+            self.source.zip(self.next_sequence).filter(|_| is_resumable)
+        {
+            let secrets = self.facts.secrets;
+            self.context.broken_streams.add(BrokenStream { source, next_sequence, secrets });
+        }
         if let Err(status) = outcome {
             let _ = self.acknowledgements.send(Err(status)).await;
         }
@@ -282,6 +301,7 @@ impl Ingest {
         let count = range.last - range.first + 1;
         match ordered.event.and_then(|event| event.event) {
             Some(Event::ComponentStreamFinished(_)) => {
+                self.is_complete = true;
                 self.flush(StreamState::Complete).await;
             }
             Some(Event::BazelEvent(any)) => {
