@@ -32,6 +32,8 @@ pub struct GeneratedBuild {
     pub console_bytes: u64,
     /// If set, the first test fails and has a log with this URI.
     pub failed_log: Option<String>,
+    /// The line with which Bazel counts its processes; may be empty.
+    pub processes: &'static str,
 }
 
 impl GeneratedBuild {
@@ -111,7 +113,7 @@ impl GeneratedBuild {
         if number.is_multiple_of(TARGETS_PER_PROGRESS) {
             let bytes = self.console_bytes / u64::from(self.targets.div_ceil(TARGETS_PER_PROGRESS));
             let lines = CONSOLE_LINE.repeat((bytes as usize).div_ceil(CONSOLE_LINE.len()));
-            let stderr = format!("{lines}[{number} / {}]\n", self.targets);
+            let stderr = format!("{lines}[{number} / {}]\n{}", self.targets, self.processes);
             events.push(event(
                 None,
                 Payload::Progress(bep::Progress { stderr, stdout: String::new() }),

@@ -1,12 +1,18 @@
 //! Builds are whole through any node, and survive the loss of nodes.
 
-use crate::build_events::{Builds, CACHE_ONLY, build};
+use crate::build_events::{Builds, CACHE_ONLY};
+use bench::GeneratedBuild;
 use prost::Message;
 use proto::node::{InvocationFilter, StoredInvocation};
 use ringforge_tests::{cluster::Cluster, eventually};
 use std::fs;
 
 const IDS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+/// While a node is down, a console is shown only if Bazel has counted its processes.
+fn build(id: &str) -> GeneratedBuild {
+    GeneratedBuild { processes: "INFO: 1 process: 1 internal.\n", ..super::build(id) }
+}
 
 /// The builds of which a node has all events. It saves their summaries when their streams end.
 fn whole_replicas(cluster: &Cluster, node: usize) -> usize {

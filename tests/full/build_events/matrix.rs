@@ -2,11 +2,9 @@
 //! and expiry. A report keeps its content, and names exactly the nodes that are down.
 
 use crate::build_events::{Builds, CACHE_ONLY, build, page};
+use bench::GeneratedBuild;
 use prost::Message;
 use proto::{
-    any::{any, of_any},
-    bep::{BuildEvent, build_event::Payload},
-    bes::{PublishBuildToolEventStreamRequest as Request, build_event::Event},
     node::{RecallRequest, StoredBuild, results_client::ResultsClient},
     reapi::GetActionResultRequest,
 };
@@ -45,24 +43,12 @@ async fn start(more: &[(&str, &str)]) -> Cluster {
             let found = cluster.client(node).action_cache.get_action_result(lookup).await;
             assert_eq!(found.is_ok(), node == 2);
         }
-        let requests = build(&id).requests().map(with_process_counts);
+        // Only Bazel's counts prove that a node which is down has no further record of a build.
+        let processes = "INFO: 3 processes: 1 remote cache hit, 2 linux-sandbox.\n";
+        let requests = GeneratedBuild { processes, ..build(&id) }.requests();
         Builds::of(cluster.node(NODES)).send(requests).await.unwrap();
     }
     cluster
-}
-
-/// Only Bazel's counts prove that a node which is down has no further record of a build.
-fn with_process_counts(mut request: Request) -> Request {
-    let event =
-        request.ordered_build_event.as_mut().and_then(|it| it.event.as_mut()?.event.as_mut());
-    if let Some(Event::BazelEvent(stored)) = event
-        && let Some(mut event) = of_any::<BuildEvent>(stored)
-        && let Some(Payload::Progress(progress)) = &mut event.payload
-    {
-        progress.stderr += "INFO: 3 processes: 1 remote cache hit, 2 linux-sandbox.\n";
-        *stored = any(&event);
-    }
-    request
 }
 
 /// The distinct records of calls on the disks of these nodes.
