@@ -172,6 +172,14 @@ struct Ingest {
     file_wait: Duration,
 }
 
+/// The instance that Bazel's options name in the first event of a stream.
+fn declared_instance(first: &Request) -> Option<String> {
+    match first.ordered_build_event.as_ref()?.event.as_ref()?.event.as_ref()? {
+        Event::BazelEvent(any) => remote_instance_name(&of_any(any)?),
+        _ => None,
+    }
+}
+
 impl Ingest {
     async fn open(
         context: BuildContext,
@@ -199,11 +207,7 @@ impl Ingest {
         let mut is_writable = true;
         if first.project_id.is_empty() {
             if !is_resumed {
-                let event = ordered.and_then(|ordered| ordered.event.as_ref()?.event.as_ref());
-                let started =
-                    if let Some(Event::BazelEvent(any)) = event { of_any(any) } else { None };
-                own.instance_name =
-                    started.as_ref().and_then(remote_instance_name).unwrap_or_default();
+                own.instance_name = declared_instance(first).unwrap_or_default();
                 check_access(&own.instance_name)?;
             } else {
                 own.instance_name = match &earlier {
