@@ -1,6 +1,7 @@
 //! [`BrokenStreams`]: what the streams that have just broken off knew. Most resume at the same
 //! node, and then need nothing from its disk, which may be why they broke.
 
+use crate::ingest::resumed::is_same_stream;
 use parking_lot::Mutex;
 use proto::node::InvocationSource;
 use reports::secrets::Secrets;
@@ -40,7 +41,7 @@ impl BrokenStreams {
     /// events that may declare more secrets. An empty instance in `own` matches any.
     pub(super) fn take(&self, own: &InvocationSource, sequence: u64) -> Option<BrokenStream> {
         let is_continued = |BrokenStream { source, next_sequence, .. }: &BrokenStream| {
-            (&source.id, &source.caller, &source.build_id) == (&own.id, &own.caller, &own.build_id)
+            is_same_stream(source, own)
                 && ["", &source.instance_name].contains(&&*own.instance_name)
                 && sequence <= *next_sequence
         };

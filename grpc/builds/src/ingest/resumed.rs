@@ -29,12 +29,15 @@ async fn once_available<T, F: Future<Output = Result<T, Status>>>(
     }
 }
 
+/// Ignores the instances, because a stream that resumes may not name one.
+pub(super) fn is_same_stream(one: &InvocationSource, other: &InvocationSource) -> bool {
+    (&one.id, &one.caller, &one.build_id) == (&other.id, &other.caller, &other.build_id)
+}
+
 /// The instance in which an earlier stream began this invocation; empty if no node knows.
 pub(super) async fn instance(context: &BuildContext, own: &InvocationSource) -> String {
     let name = InvocationName { id: own.id.clone(), instance_name: None };
-    let is_same = |known: &InvocationSource| {
-        (&known.id, &known.caller, &known.build_id) == (&own.id, &own.caller, &own.build_id)
-    };
+    let is_same = |known: &InvocationSource| is_same_stream(known, own);
     let replicas = once_available(|| context.find_replicas(name.clone(), false, is_same)).await;
     let replicas = replicas.map(|found| found.responses).unwrap_or_default();
     replicas.first().map(|(_, summary)| source(summary).instance_name.clone()).unwrap_or_default()
