@@ -187,14 +187,13 @@ async fn leased_blobs_outlive_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn a_hit_that_has_printed_keeps_its_command() {
     let pages = free_address();
-    let node = Node::temporary(&[&SMALL_STORE[..], &[("METRICS__LISTEN", &pages)]].concat());
+    // Files are evicted only by age. Without a lease, a compaction may also drop a young record.
+    let settings = [("METRICS__LISTEN", &*pages), ("STORE__SMALL_BLOB_BYTES_MAX", "0")];
+    let node = Node::temporary(&[&SMALL_STORE[..], &settings].concat());
     let client = node.client().await;
     let jobs = ["warning", ""].map(|printed| (Job::new(&["echo", printed]), printed));
-    for (job, printed) in &jobs {
+    for (job, _) in &jobs {
         client.put(job.blobs()).await;
-        let stdout_digest = client.put([(*printed).into()]).await.pop();
-        let result = ActionResult { stdout_digest, ..Default::default() };
-        client.put_result(&job.digest(), result, &Default::default()).await;
     }
     // Each scrape is itself one such request to each core.
     let mut scrapes = 0;
@@ -207,8 +206,13 @@ async fn a_hit_that_has_printed_keeps_its_command() {
     for round in 0..20 {
         let (before, from) =
             (from_threads(), build_metadata(&format!("b{round}"), "//:a", "Genrule"));
-        for (job, _) in &jobs {
-            client.get_result(&job.digest(), &from).await.unwrap();
+        for (job, printed) in &jobs {
+            // A result is always a record.
+            while client.get_result(&job.digest(), &from).await.is_none() {
+                let stdout_digest = client.put([(*printed).into()]).await.pop();
+                let result = ActionResult { stdout_digest, ..Default::default() };
+                client.put_result(&job.digest(), result, &Default::default()).await;
+            }
         }
         until("the renewal", || from_threads() > before);
         for number in round * 100..(round + 1) * 100 {
