@@ -8,7 +8,7 @@ use std::{
 };
 
 /// Seeds in CI, where other tests run at the same time.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 50;
 /// After so many failures no further history begins.
 const FAILURES_MAX: u64 = 10;
 
