@@ -143,6 +143,7 @@ impl BuildContext {
                 }
             };
             let _ = tokio::time::timeout(COLLECT_INTERVAL, collect_when_due).await;
+            self.broken_streams.remove_expired();
             let may_check = check.as_ref().is_none_or(JoinHandle::is_finished);
             let save = move |recorder: &Recorder| {
                 recorder.save_due();

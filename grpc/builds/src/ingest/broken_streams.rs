@@ -5,8 +5,8 @@ use crate::ingest::resumed::is_same_stream;
 use parking_lot::Mutex;
 use proto::node::InvocationSource;
 use reports::secrets::Secrets;
-use std::{collections::VecDeque, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep_until};
+use std::{collections::VecDeque, time::Duration};
+use tokio::time::Instant;
 
 const STREAMS_MAX: usize = 64;
 /// Bazel retries for less time, and secrets should leave the memory.
@@ -21,20 +21,20 @@ pub(super) struct BrokenStream {
 
 /// Each stream with its expiry, the oldest first.
 #[derive(Default)]
-pub(crate) struct BrokenStreams(Arc<Mutex<VecDeque<(Instant, BrokenStream)>>>);
+pub(crate) struct BrokenStreams(Mutex<VecDeque<(Instant, BrokenStream)>>);
 
 impl BrokenStreams {
     pub(super) fn add(&self, stream: BrokenStream) {
-        let (all, expiry) = (self.0.clone(), Instant::now() + KEPT_FOR);
         let mut streams = self.0.lock();
-        streams.push_back((expiry, stream));
+        streams.push_back((Instant::now() + KEPT_FOR, stream));
         if streams.len() > STREAMS_MAX {
             streams.pop_front();
         }
-        tokio::spawn(async move {
-            sleep_until(expiry).await;
-            all.lock().retain(|(other, _)| *other > expiry);
-        });
+    }
+
+    pub(crate) fn remove_expired(&self) {
+        let now = Instant::now();
+        self.0.lock().retain(|(expiry, _)| *expiry > now);
     }
 
     /// The stream that one with this first event continues. After a gap, another node has received
@@ -73,6 +73,7 @@ mod tests {
             let (streams, secrets) = (BrokenStreams::default(), Secrets::default());
             streams.add(BrokenStream { source: source("ci", "main"), next_sequence: 11, secrets });
             tokio::time::sleep(Duration::from_secs(seconds)).await;
+            streams.remove_expired();
             assert_eq!(streams.take(&own, sequence).is_some(), is_found, "{own:?} {sequence}");
         }
     }

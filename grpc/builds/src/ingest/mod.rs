@@ -202,7 +202,7 @@ impl Ingest {
             build_id,
         };
         let sequence = ordered.map_or(0, |ordered| ordered.sequence_number.unsigned_abs());
-        let is_resumed = sequence != 1;
+        let (is_resumed, started) = (sequence != 1, Instant::now());
         let earlier = context.broken_streams.take(&own, sequence).filter(|_| is_resumed);
         let mut is_writable = true;
         if first.project_id.is_empty() {
@@ -212,7 +212,7 @@ impl Ingest {
             } else {
                 own.instance_name = match &earlier {
                     Some(earlier) => earlier.source.instance_name.clone(),
-                    None => resumed::instance(&context, &own).await,
+                    None => resumed::instance(&context, &own, started).await,
                 };
                 is_writable = check_access(&own.instance_name).is_ok();
             }
@@ -220,7 +220,7 @@ impl Ingest {
         let mut facts = StreamFacts::new(&own.instance_name);
         facts.secrets = match earlier {
             Some(earlier) => earlier.secrets,
-            None if is_resumed && is_writable => resumed::secrets(&context, &own).await,
+            None if is_resumed && is_writable => resumed::secrets(&context, &own, started).await,
             None => Secrets::new(&context.shown_variables, []),
         };
         Ok(Self {
