@@ -132,6 +132,27 @@ fn bazel_gets_no_token_while_its_command_line_has_the_headers_of_another_service
     assert!(team.shell.run(&unnamed).contains("--remote_header (the command line)"));
 }
 
+/// Bazel's server asks for it with the variables of its first job. On Windows, its lock file does
+/// not name the command.
+#[test]
+fn the_events_of_the_next_job_get_no_token_of_a_killed_one() {
+    let team = Team::start(&[]);
+    let service = "google.devtools.build.v1.PublishBuildEvent";
+    let uri = format!(r#"{{"uri": "https://localhost:{}/{service}"}}"#, team.node.port());
+    team.shell.write("uri", &uri);
+    team.shell.write("work/MODULE.bazel", "");
+    team.shell.write("server", "CI_JOB_ID=1 ringforge get <~/uri; true");
+    team.shell.run("cp /bin/sh bazel; cd work; CI=true CI_JOB_ID=1 ringforge login <~/admin");
+    for lock in ["pid=$$", ""] {
+        for (job, expected) in [(1, "Bearer rf_"), (2, "another CI job")] {
+            let command = format!("echo {lock} >~/lock; sh ~/server --output_base=$HOME; true");
+            let output =
+                team.shell.run(&format!("cd work; CI_JOB_ID={job} ~/bazel -c '{command}'"));
+            assert!(output.contains(expected), "{lock}, job {job}: {output}");
+        }
+    }
+}
+
 #[test]
 fn a_login_that_a_job_has_left_hides_no_header_and_is_named() {
     let team = Team::start(&[]);

@@ -345,6 +345,8 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
         ("cd a; ! CI_JOB_ID=1 ringforge login none", "invitation", "two two two -"),
         // Without IDs, nothing tells that this job is not the one that has logged in.
         ("cd b; ! ringforge login none", "invitation", "two two - -"),
+        ("cd b; BUILD_URL=/build/1 ringforge login <~/one", "token:one", "two two one -"),
+        ("export BUILD_URL=/build/2", "", "two two - -"),
         ("cd b; RUNNER_TRACKING_ID=github_1 ringforge login <~/one", "token:one", "two two one -"),
         ("export RUNNER_TRACKING_ID=github_2", "", "two two - -"),
         ("export RUNNER_TRACKING_ID=0", "", "two two one -"),

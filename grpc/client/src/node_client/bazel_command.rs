@@ -42,7 +42,7 @@ impl BazelServer {
     }
 
     /// Bazel notes its command in the lock file of its output base, except on Windows.
-    pub(crate) fn command(&self) -> Option<BazelCommand> {
+    fn command(&self) -> Option<BazelCommand> {
         let lock = fs::read(self.output_base.as_ref()?.join("lock")).ok()?;
         let lock = String::from_utf8_lossy(&lock);
         let id = lock.lines().find_map(|line| line.strip_prefix("pid="))?.parse().ok()?;

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf};
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
 /// They tell the jobs of a CI system apart.
-const JOB_VARIABLES: [&str; 16] = [
+const JOB_VARIABLES: [&str; 17] = [
     "GITHUB_RUN_ID",
     "GITHUB_RUN_ATTEMPT",
     "GITHUB_JOB",
@@ -16,6 +16,8 @@ const JOB_VARIABLES: [&str; 16] = [
     "CI_JOB_ID",
     "BUILDKITE_JOB_ID",
     "BUILD_TAG",
+    // TeamCity's. A step may change its `BUILD_NUMBER`.
+    "BUILD_URL",
     "SYSTEM_JOBID",
     "CIRCLE_WORKFLOW_JOB_ID",
     "BITBUCKET_STEP_UUID",
@@ -72,11 +74,13 @@ impl CiJob {
         self.differs_from(&job_variables())
     }
 
-    /// Whether the Bazel command that this credential helper serves certainly belongs to another.
+    /// Whether a Bazel command that this credential helper may serve belongs to another.
     pub(crate) fn is_other_than_bazel_command(&self) -> bool {
-        let command = BazelServer::find().and_then(|server| server.command());
-        let all = command.into_iter().flat_map(|command| command.variables);
-        self.differs_from(&all.filter(|pair| !pair.1.is_empty() && is_job_variable(pair)).collect())
+        let commands = BazelServer::find().map(|server| server.possible_commands(&self.checkout));
+        commands.into_iter().flatten().any(|command| {
+            let all = command.variables.into_iter().filter(|(_, value)| !value.is_empty());
+            self.differs_from(&all.filter(is_job_variable).collect())
+        })
     }
 
     /// A job's containers may lack variables.
