@@ -260,6 +260,19 @@ async fn python_runs_an_edited_module_although_it_is_told_not_to_check_hashes() 
         let inputs = InputTree::new().file("m.py", format!("print({number})"));
         assert_eq!(client.stdout(&job(script).inputs(inputs)).await, format!("{number}\n"));
     }
+    let script = format!("sh step; {script}");
+    for (step, expected) in [
+        ("sed -i s/1/2/ m.py", "2\n"),
+        ("chmod u+w m.py; cat other >m.py", "2\n"),
+        ("mv other m.py", "2\n"),
+        ("chmod u+w m.py", "1\n"),
+    ] {
+        for (step, expected) in [(format!("# {step}"), "1\n"), (step.to_owned(), expected)] {
+            let inputs = InputTree::new().file("m.py", "print(1)").file("other", "print(2)");
+            let job = job(&script).inputs(inputs.file("step", step.clone()));
+            assert_eq!(client.stdout(&job).await, expected, "{step}");
+        }
+    }
 }
 
 #[tokio::test]

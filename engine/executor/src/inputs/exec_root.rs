@@ -20,6 +20,7 @@ use rustix::{
 use sandbox::{ActionOverlay, WriteQueue, WriteWatch};
 use std::{
     fs,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicBool},
 };
@@ -45,7 +46,12 @@ pub(crate) struct ExecRoot {
     pub(crate) sample: Option<Sample>,
     /// Set if the run is observed for reuse, which then provides the sample.
     pub(crate) observer: Option<Observer>,
+    /// The inputs for which the warm state has bytecode, as they were before the run.
+    pub(crate) compiled: Vec<(String, Option<FileVersion>)>,
 }
+
+/// The inode, size and modification time of a file.
+pub(crate) type FileVersion = (u64, u64, i64);
 
 /// An overlay. It is unmounted once this is dropped and the sandbox has let it go.
 #[derive(Debug)]
@@ -79,6 +85,19 @@ impl ExecRoot {
         })
     }
 
+    /// `None` unless `path` leads to a file within this root.
+    pub(crate) fn version_of(&self, path: &str) -> Option<FileVersion> {
+        let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::BENEATH);
+        let file =
+            rustix::fs::openat2(&self.directory, path, flags, Mode::empty(), resolve).ok()?;
+        let metadata = fs::File::from(file).metadata().ok()?;
+        Some((metadata.ino(), metadata.len(), metadata.mtime()))
+    }
+
+    pub(crate) fn has_compiled_input_changed(&self) -> bool {
+        self.compiled.iter().any(|(path, version)| self.version_of(path) != *version)
+    }
+
     /// A directory with copies of the inputs.
     ///
     /// # Errors
@@ -93,6 +112,7 @@ impl ExecRoot {
             pooled: Vec::new(),
             sample: None,
             observer: None,
+            compiled: Vec::new(),
         })
     }
 

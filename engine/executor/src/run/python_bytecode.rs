@@ -5,7 +5,8 @@
 //! the node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an
 //! input. Whatever it leaves alone is only compiled again.
 //!
-//! Python can be told not to check such hashes, so the node also does, before each run.
+//! Python can be told not to check such hashes, so the node also does, before each run. A run that
+//! then changes such a source is repeated without the state.
 
 use crate::inputs::{
     tree::{Node, Tree},
@@ -63,33 +64,35 @@ impl<'a> Bytecode<'a> {
         file.write_all_at(&[&CHECKED_HASH.to_le_bytes()[..], &hash.to_le_bytes()].concat(), 4).ok()
     }
 
-    /// Removes the staged files that have the hash of another source than the input.
-    pub(super) fn remove_outdated(&self, state: &Tree) -> Result<(), ExecError> {
-        let mut directories = vec![(String::new(), state)];
+    /// Removes the staged files that have the hash of another source than the input. Returns the
+    /// sources of those with the right hash.
+    pub(super) fn remove_outdated(&self, state: &Tree) -> Result<Vec<String>, ExecError> {
+        let (mut directories, mut sources) = (vec![(String::new(), state)], Vec::new());
         while let Some((parent, tree)) = directories.pop() {
             for entry in &tree.entries {
                 let path = || format!("{parent}{}", entry.name);
                 match &entry.node {
                     Node::Directory(child) => directories.push((path() + "/", child)),
-                    Node::File(_) if entry.name.ends_with(".pyc") && self.is_outdated(&path()) => {
-                        rustix::fs::unlinkat(self.scratch, path(), AtFlags::empty())?;
-                    }
+                    Node::File(_) if entry.name.ends_with(".pyc") => match self.check(&path()) {
+                        Some((source, true)) => sources.push(source),
+                        Some(_) => rustix::fs::unlinkat(self.scratch, path(), AtFlags::empty())?,
+                        None => {}
+                    },
                     _ => {}
                 }
             }
         }
-        Ok(())
+        Ok(sources)
     }
 
-    fn is_outdated(&self, path: &str) -> bool {
-        let differs = || {
-            let source_path = source_of(path, self.exec_root_path)?;
-            let [magic, flags, low, high] = header(&read(self.scratch, path, OFlags::RDONLY)?.1)?;
-            let source = || read(self.exec_root, &source_path, OFlags::RDONLY);
-            let hash = || source_hash(magic, &source()?.1);
-            Some(flags != 0 && hash() != Some(u64::from(high) << 32 | u64::from(low)))
-        };
-        differs().unwrap_or(false)
+    /// The source of bytecode with a hash, and whether it has that hash.
+    fn check(&self, path: &str) -> Option<(String, bool)> {
+        let source_path = source_of(path, self.exec_root_path)?;
+        let code = read(self.scratch, path, OFlags::RDONLY)?.1;
+        let [magic, _, low, high] = header(&code).filter(|[_, flags, ..]| *flags != 0)?;
+        let source = read(self.exec_root, &source_path, OFlags::RDONLY);
+        let hash = source.and_then(|(_, source)| source_hash(magic, &source));
+        Some((source_path, hash == Some(u64::from(high) << 32 | u64::from(low))))
     }
 }
 

@@ -283,7 +283,8 @@ impl ActionRun<'_> {
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
         }
-        let has_failed = end.exit_code().is_some_and(|code| code != 0);
+        let has_failed =
+            end.exit_code().is_some_and(|code| code != 0 || root.has_compiled_input_changed());
         if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
             tracing::info!(action = %action.digest, cause = "warm", "running an action again");
             self.warm = warm.cold();

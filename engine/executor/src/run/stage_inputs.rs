@@ -203,7 +203,11 @@ impl InputStager<'_> {
         self.add_tree(&mut root, NESTED_ROOT, inputs, warm.input_time(), pool)?;
         root.directory = open_directory(&root.directory, NESTED_ROOT)?;
         if let Some(state) = warm.state() {
-            Bytecode::new(self.action, &scratch, &root.directory).remove_outdated(state)?;
+            let bytecode = Bytecode::new(self.action, &scratch, &root.directory);
+            for source in bytecode.remove_outdated(state)? {
+                let version = root.version_of(&source);
+                root.compiled.push((source, version));
+            }
         }
         Ok(root)
     }
