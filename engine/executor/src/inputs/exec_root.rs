@@ -3,7 +3,7 @@
 
 use crate::inputs::{
     blob_pins::BlobPins,
-    directories::{DirectoryOwner, create_directory, open_directory},
+    directories::{DirectoryOwner, create_directory, open_directory, resolve_below},
     footprint::Footprint,
     input_cache::{CachedTree, pool::PooledRoot},
     input_changes::{RerunCause, find_changed_input},
@@ -87,9 +87,7 @@ impl ExecRoot {
 
     /// `None` unless `path` leads to a file within this root.
     pub(crate) fn version_of(&self, path: &str) -> Option<FileVersion> {
-        let (flags, resolve) = (OFlags::PATH | OFlags::CLOEXEC, ResolveFlags::BENEATH);
-        let file =
-            rustix::fs::openat2(&self.directory, path, flags, Mode::empty(), resolve).ok()?;
+        let file = resolve_below(&self.directory, path, OFlags::empty()).ok()?;
         let metadata = fs::File::from(file).metadata().ok()?;
         Some((metadata.ino(), metadata.len(), metadata.mtime()))
     }
