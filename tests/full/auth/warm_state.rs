@@ -276,6 +276,51 @@ async fn python_runs_an_edited_module_although_it_is_told_not_to_check_hashes() 
 }
 
 #[tokio::test]
+async fn python_without_hash_checks_runs_a_module_that_is_replaced_for_a_moment() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "import() { PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH=$1 \
+        /usr/bin/python3 -S -P --check-hash-based-pycs never -c 'import m'; }; . ./step";
+    let package = |name: &str| {
+        InputTree::new().directory("p", InputTree::new().file("m.py", format!("print('{name}')")))
+    };
+    for (path, replace, restore) in [
+        ("a/p", "mv a/p/m.py m; cp b/p/m.py a/p", "mv m a/p/m.py"),
+        ("a/p", "cp -p a/p/m.py m; chmod u+w a/p/m.py; cat b/p/m.py >a/p/m.py", "cp -p m a/p/m.py"),
+        ("a/p", "mv a/p c; cp -r b/p a", "mv a/p d; mv c a/p; touch a/p/new"),
+        ("a/p", "mv a c; mv b a", "mv a b; mv c a"),
+        ("link/p", "mv link c; ln -s b link", "rm link; mv c link"),
+        ("link/p", "mv a c; mv b a", "mv a b; mv c a"),
+    ] {
+        let replaced = format!("{replace}; import {path}; {restore}");
+        for (step, expected) in [(format!("import {path}"), "a\n"), (replaced.clone(), "b\n")] {
+            let inputs = InputTree::new().directory("a", package("a")).directory("b", package("b"));
+            let job = job(script).inputs(inputs.symlink("link", "a").file("step", step.clone()));
+            let job = job.platform(&[RECYCLE, ("runner-recycling-key", &replaced)]);
+            assert_eq!(client.stdout(&job).await, expected, "{step}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_writes_beside_its_sources_runs_once_with_the_other_bytecode() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "chmod u+w a/opened.py; touch a/new b/new b/c/new
+        PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH=a:b/c /usr/bin/python3 -S -v \
+        -c 'import kept, opened, nested' 2>&1 |
+        sed -n 's/^# code object from .*\\(kept\\|opened\\|nested\\).*\\.pyc.*/\\1/p'";
+    for (added, expected) in [("1", ""), ("2", "kept\n"), ("3", "kept\n")] {
+        let a = InputTree::new().file("kept.py", "0").file("opened.py", "0");
+        let b = InputTree::new().directory("c", InputTree::new().file("nested.py", "0"));
+        let inputs = InputTree::new().directory("a", a).directory("b", b).file(added, "");
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, expected, "{added}");
+    }
+}
+
+#[tokio::test]
 async fn an_input_that_is_moved_over_another_is_not_mistaken_for_it() {
     require_root!();
     let node = Node::temporary(&[]);

@@ -3,11 +3,12 @@
 
 use crate::inputs::{
     blob_pins::BlobPins,
-    directories::{DirectoryOwner, create_directory, open_directory, resolve_below},
+    directories::{DirectoryOwner, create_directory, open_directory},
     footprint::Footprint,
     input_cache::{CachedTree, pool::PooledRoot},
     input_changes::{RerunCause, find_changed_input},
     observer::{Layers, Observer},
+    python_sources::PythonSources,
     tree::{Tree, TreeSize},
     unused::Sample,
     used_inputs::UsedInputs,
@@ -20,7 +21,6 @@ use rustix::{
 use sandbox::{ActionOverlay, WriteQueue, WriteWatch};
 use std::{
     fs,
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicBool},
 };
@@ -46,12 +46,9 @@ pub(crate) struct ExecRoot {
     pub(crate) sample: Option<Sample>,
     /// Set if the run is observed for reuse, which then provides the sample.
     pub(crate) observer: Option<Observer>,
-    /// The inputs for which the warm state has bytecode, as they were before the run.
-    pub(crate) compiled: Vec<(String, Option<FileVersion>)>,
+    /// Empty unless the run may use or save bytecode in a warm state.
+    pub(crate) python_sources: PythonSources,
 }
-
-/// The inode, size and modification time of a file.
-pub(crate) type FileVersion = (u64, u64, i64);
 
 /// An overlay. It is unmounted once this is dropped and the sandbox has let it go.
 #[derive(Debug)]
@@ -85,17 +82,6 @@ impl ExecRoot {
         })
     }
 
-    /// `None` unless `path` leads to a file within this root.
-    pub(crate) fn version_of(&self, path: &str) -> Option<FileVersion> {
-        let file = resolve_below(&self.directory, path, OFlags::empty()).ok()?;
-        let metadata = fs::File::from(file).metadata().ok()?;
-        Some((metadata.ino(), metadata.len(), metadata.mtime()))
-    }
-
-    pub(crate) fn has_compiled_input_changed(&self) -> bool {
-        self.compiled.iter().any(|(path, version)| self.version_of(path) != *version)
-    }
-
     /// A directory with copies of the inputs.
     ///
     /// # Errors
@@ -110,7 +96,7 @@ impl ExecRoot {
             pooled: Vec::new(),
             sample: None,
             observer: None,
-            compiled: Vec::new(),
+            python_sources: PythonSources::default(),
         })
     }
 

@@ -13,6 +13,7 @@ use crate::{
         counts::{ActionInputCounts, FileTotals},
         directories::{DIRECTORY_MODE, DirectoryOwner, create_directory},
         file_source::{FileContent, FileSource},
+        stamp::Stamp,
         trash::{Trash, TrashDir},
         tree_writer::{InputTime, create_file},
     },
@@ -24,7 +25,7 @@ use base::digest::Digest;
 use cache::Cas;
 use rustix::{
     fd::{AsFd, OwnedFd},
-    fs::{AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, Stat},
+    fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags},
     io::Errno,
 };
 use std::{
@@ -45,30 +46,6 @@ pub(crate) struct Workdir {
     totals: FileTotals,
     /// How inputs were staged since this was last taken.
     pub(crate) counts: ActionInputCounts,
-}
-
-/// The attributes of an entry that any change to it alters. The entries of a directory have their
-/// own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
-    inode: u64,
-    mode: u32,
-    /// Modification and change time, in nanoseconds. Zero for a directory.
-    times: [i128; 2],
-}
-
-impl Stamp {
-    fn of(stat: &Stat) -> Self {
-        let time = |seconds, nanoseconds| i128::from(seconds) * 1_000_000_000 + nanoseconds;
-        let times = match FileType::from_raw_mode(stat.st_mode) {
-            FileType::Directory => [0; 2],
-            _ => [
-                time(stat.st_mtime, i128::from(stat.st_mtime_nsec)),
-                time(stat.st_ctime, i128::from(stat.st_ctime_nsec)),
-            ],
-        };
-        Self { inode: stat.st_ino, mode: stat.st_mode, times }
-    }
 }
 
 impl Workdir {
@@ -145,7 +122,7 @@ impl Workdir {
                     ManifestEntry::Directory => create_directory(&parent, name, self.owner)?,
                 }
                 let stat = rustix::fs::statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
-                self.stamps.insert((*path).clone(), Stamp::of(&stat));
+                self.stamps.insert((*path).clone(), Stamp::ignoring_entries(&stat));
             }
         }
         self.totals = wanted.totals();
@@ -225,12 +202,12 @@ impl Sweep<'_> {
             }
             let stamp = match rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW) {
                 Err(Errno::NOENT) => continue,
-                stat => Stamp::of(&stat?),
+                stat => Stamp::ignoring_entries(&stat?),
             };
             let input = name.to_str().ok().map(|name| (name, join_paths(path, name)));
             match input.filter(|(_, path)| self.staged.get(path) == Some(&stamp)) {
                 Some((name, path)) => {
-                    if FileType::from_raw_mode(stamp.mode) == FileType::Directory {
+                    if stamp.is_directory() {
                         self.directory(&open_without_symlinks(directory, name)?, &path)?;
                     }
                     self.staged.remove(&path);

@@ -6,9 +6,11 @@
 //! input. Whatever it leaves alone is only compiled again.
 //!
 //! Python can be told not to check such hashes, so the node also does, before each run. A run that
-//! then changes such a source is repeated without the state.
+//! then changes such a source, even for a moment, is repeated without the state. A command that
+//! always does so gets no hash for that source, and thus runs once.
 
 use crate::inputs::{
+    python_sources::SourceChanges,
     tree::{Node, Tree},
     tree_writer::InputTime,
 };
@@ -52,8 +54,13 @@ impl<'a> Bytecode<'a> {
 
     /// `path` is that of a `.pyc` file in `scratch`. `None` if it stays as it is. The run must not
     /// have moved an input or set a time, or else another source may have been compiled.
-    pub(super) fn bind_to_content(&self, path: &str, input_time: InputTime) -> Option<()> {
-        let source_path = source_of(path, self.exec_root_path)?;
+    pub(super) fn bind_to_content(
+        &self,
+        path: &str,
+        input_time: InputTime,
+        changes: &SourceChanges<'_>,
+    ) -> Option<()> {
+        let source_path = source_of(path, self.exec_root_path).filter(|it| !changes.affect(it))?;
         let (file, code) = read(self.scratch, path, OFlags::RDWR)?;
         let (source_file, source) = read(self.exec_root, &source_path, OFlags::RDONLY)?;
         let [magic, flags, time, size] = header(&code)?;
@@ -127,9 +134,10 @@ fn has_text(code: &[u8], text: &str) -> bool {
     memchr::memmem::find(code, &[&length[..width], text.as_bytes()].concat()).is_some()
 }
 
-/// The action has chosen the path and the symlinks on it, so they must not leave `directory`.
+/// The action has chosen the path and the symlinks on it, so they must not leave `directory`. The
+/// last name is no symlink, because only files that are named `.py` are checked for changes.
 fn read(directory: &OwnedFd, path: &str, access: OFlags) -> Option<(File, Vec<u8>)> {
-    let flags = access | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let flags = access | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let opened = rustix::fs::openat2(directory, path, flags, Mode::empty(), ResolveFlags::BENEATH);
     let mut file = File::from(opened.ok()?);
     file.metadata().ok().filter(|it| it.is_file() && it.len() <= FILE_BYTES_MAX)?;

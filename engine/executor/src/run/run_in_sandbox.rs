@@ -283,8 +283,9 @@ impl ActionRun<'_> {
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
         }
-        let has_failed =
-            end.exit_code().is_some_and(|code| code != 0 || root.has_compiled_input_changed());
+        let has_failed = end.exit_code().is_some_and(|code| {
+            code != 0 || root.python_sources.has_compiled_one_changed(&root.directory)
+        });
         if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
             tracing::info!(action = %action.digest, cause = "warm", "running an action again");
             self.warm = warm.cold();
@@ -397,8 +398,13 @@ impl ActionRun<'_> {
         self.usage.inputs = ActionInputCounts::default();
         let (action, counts) = (&*attempt.action, &mut self.usage.inputs);
         let (reuse, warm) = (self.reuse, self.warm.as_ref());
-        let root = InputStager { context, slot, action, counts, reuse, warm }.stage(staging)?;
+        let mut root = InputStager { context, slot, action, counts, reuse, warm }.stage(staging)?;
         create_output_directories(&root.directory, action, context.slot_owner(slot.number))?;
+        if let Some(warm) = warm
+            && (warm.may_save || !root.python_sources.compiled.is_empty())
+        {
+            root.python_sources.record(&root.directory, &warm.inputs);
+        }
         if !root.reads_store_files() {
             self.job.disks.retain(|disk| context.depends_on(disk, action));
         }

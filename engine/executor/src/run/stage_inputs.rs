@@ -204,10 +204,7 @@ impl InputStager<'_> {
         root.directory = open_directory(&root.directory, NESTED_ROOT)?;
         if let Some(state) = warm.state() {
             let bytecode = Bytecode::new(self.action, &scratch, &root.directory);
-            for source in bytecode.remove_outdated(state)? {
-                let version = root.version_of(&source);
-                root.compiled.push((source, version));
-            }
+            root.python_sources.compiled = bytecode.remove_outdated(state)?;
         }
         Ok(root)
     }

@@ -204,10 +204,12 @@ impl WarmRun {
         }
         self.check_size(context, action, &state)?;
         self.check_times(times)?;
-        if *times == TimeReport::default() {
-            let (bytecode, time) =
-                (Bytecode::new(action, &scratch, &root.directory), self.input_time());
-            state.new_bytecode.iter().for_each(|path| _ = bytecode.bind_to_content(path, time));
+        if *times == TimeReport::default() && !state.new_bytecode.is_empty() {
+            let bytecode = Bytecode::new(action, &scratch, &root.directory);
+            let changes = root.python_sources.changes(&root.directory);
+            for path in &state.new_bytecode {
+                bytecode.bind_to_content(path, self.input_time(), &changes);
+            }
         }
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
