@@ -364,6 +364,36 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
 }
 
 #[test]
+fn the_login_of_a_job_without_an_id_is_refused_at_another_commit() {
+    let team = Team::start(&[]);
+    let commit = "git -c user.name=a -c user.email=a@example.com commit -q --allow-empty -m a";
+    team.shell.run(&format!(
+        "ringforge invite ci --role ci >ci; git init -q a; cd a; touch MODULE.bazel; {commit}"
+    ));
+    let get = |service: &str| {
+        let request = format!(r#"{{"uri": "https://localhost:{}/{service}"}}"#, team.node.port());
+        format!("echo '{request}' | ringforge get 2>&1 || true")
+    };
+    let (calls, events) = (get("a"), get("google.devtools.build.v1.PublishBuildEvent"));
+    for (command, has_token) in [
+        ("export CI=true; ringforge login <~/ci".to_owned(), true),
+        (format!("export CI=true; {commit}"), false),
+        // Its saved token is no invitation either.
+        ("! ringforge login </dev/null".to_owned(), false),
+        ("export CI=true; ringforge login <~/ci".to_owned(), true),
+        (format!("export CI=true; {commit}; ringforge logout | grep 'Logged out'"), false),
+        (format!("export CI=true CI_JOB_ID=1; ringforge login <~/ci; {commit}"), true),
+        // A person may use that role too.
+        (format!("ringforge login <~/ci; {commit}"), true),
+    ] {
+        let output = team.shell.run(&format!("cd a; {command}\n{calls}\n{events}"));
+        assert_eq!(output.matches("Bearer rf_").count(), 2 * usize::from(has_token), "{command}");
+    }
+    let output = team.shell.run(&format!("cd a; CI=true ringforge login <~/ci; {commit}; {calls}"));
+    assert!(output.contains("is for another commit"), "{output}");
+}
+
+#[test]
 fn a_container_leaves_the_login_of_a_shared_checkout_alone() {
     let team = Team::start(&[]);
     let output = team.shell.run(

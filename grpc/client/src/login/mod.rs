@@ -118,7 +118,7 @@ struct Offer {
 
 pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let usual = SavedLogin::current().ok().flatten().or_else(SavedLogin::only);
-    let usual = usual.filter(|login| !login.is_of_other_job());
+    let usual = usual.filter(|login| login.check_job().is_ok());
     let choice = usual.as_ref().map(|login| format!("; without one, {} is used", login.node));
     let text = arguments.invitation.read(&choice.unwrap_or_default())?;
     let lock = lock_logins()?;
@@ -176,8 +176,9 @@ fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<S
             "All jobs of this Unix user share it. Log in within a checkout to keep them apart.\n";
     }
     if is_ci() && login.job.as_ref().is_some_and(|job| !job.has_id()) {
-        text += "If this job is killed, the next one in its checkout can use the login. To prevent \
-            that, set CI_JOB_ID in all steps to a value that differs for each job.\n";
+        text += "This job has no ID, so the login works in its checkout until Git has another \
+            commit there, even for the next job. To bind it to this job instead, set CI_JOB_ID in \
+            all steps to a value that differs for each job.\n";
     }
     if login.job.is_none()
         && find_workspace().is_some()

@@ -2,7 +2,11 @@
 
 use crate::node_client::{bazel_command::BazelServer, credentials::variable};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
@@ -42,6 +46,15 @@ pub(crate) fn is_ci() -> bool {
 pub(crate) struct CiJob {
     pub checkout: PathBuf,
     variables: Variables,
+    /// Of the checkout, for a job without an ID. A later job that builds other code has another.
+    #[serde(default)]
+    commit: Option<String>,
+}
+
+fn commit_of(checkout: &Path) -> Option<String> {
+    let git =
+        Command::new("git").args(["rev-parse", "HEAD"]).current_dir(checkout).output().ok()?;
+    git.status.success().then(|| String::from_utf8_lossy(&git.stdout).trim().to_owned())
 }
 
 fn is_job_variable((name, value): &(String, String)) -> bool {
@@ -56,10 +69,12 @@ fn job_variables() -> Variables {
 
 impl CiJob {
     pub(crate) fn current(checkout: PathBuf) -> Self {
-        Self { checkout, variables: job_variables() }
+        let variables = job_variables();
+        let commit = (is_ci() && variables.is_empty()).then(|| commit_of(&checkout)).flatten();
+        Self { checkout, variables, commit }
     }
 
-    /// Without one, it can't be told from a later job in its checkout.
+    /// Without one, it can't be told from a later job at the same commit in its checkout.
     pub(crate) fn has_id(&self) -> bool {
         !self.variables.is_empty()
     }
@@ -72,6 +87,11 @@ impl CiJob {
     /// Whether this process certainly belongs to another.
     pub(crate) fn is_other(&self) -> bool {
         self.differs_from(&job_variables())
+    }
+
+    /// Whether the checkout may have the code of another job now.
+    pub(crate) fn has_left_its_commit(&self) -> bool {
+        self.commit.is_some() && self.commit != commit_of(&self.checkout)
     }
 
     /// Whether a Bazel command that this credential helper may serve belongs to another.

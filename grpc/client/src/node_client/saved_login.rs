@@ -33,6 +33,9 @@ const JOBS_DIRECTORY: &str = "jobs";
 pub(crate) const CA_FILE_PREFIX: &str = "ca-";
 pub(crate) const OTHER_JOB_TEXT: &str =
     "the login in this checkout belongs to another CI job: run `ringforge login`";
+const OTHER_COMMIT_TEXT: &str = "the login in this checkout is for another commit, so it may \
+    belong to another CI job: run `ringforge login` again, or set CI_JOB_ID in all steps to a \
+    value that differs for each job";
 
 /// Has no `Debug`, because of the token.
 #[derive(Default, Serialize, Deserialize)]
@@ -130,6 +133,13 @@ impl SavedLogin {
         self.job.as_ref().is_some_and(CiJob::is_other)
     }
 
+    /// Fails if an earlier job may have left it in this checkout.
+    pub(crate) fn check_job(&self) -> anyhow::Result<()> {
+        ensure!(!self.is_of_other_job(), OTHER_JOB_TEXT);
+        ensure!(!self.job.iter().any(CiJob::has_left_its_commit), OTHER_COMMIT_TEXT);
+        Ok(())
+    }
+
     /// The user's login that was set up for this workspace. Its own file comes last for Bazel too.
     pub(crate) fn of_workspace(root: &Path) -> Option<Self> {
         let own = checkout_file::existing(root);
@@ -203,7 +213,7 @@ impl SavedLogin {
         let Some(login) = Self::of_job()?.filter(|login| login.is_for(address)) else {
             return Self::of_user(address);
         };
-        ensure!(!login.is_of_other_job(), OTHER_JOB_TEXT);
+        login.check_job()?;
         Ok(Some(login))
     }
 
