@@ -301,12 +301,12 @@ impl Facts {
         );
         let texts =
             ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
-        // Packages that are new to the server would have been analyzed anyway. One is most likely
-        // an edited BUILD file.
-        let new_packages = self.details.loaded_packages.saturating_sub(1);
-        let new_targets = new_packages.saturating_mul(PACKAGE_TARGETS_MAX);
-        (!discarded_analysis.is_empty() && new_targets <= self.details.configured_targets)
-            .then(|| advice(Kind::DiscardedAnalysis, analysis_ms, texts))
+        // Packages that are new to the server would have been analyzed anyway.
+        let new_targets = self.details.loaded_packages.saturating_mul(PACKAGE_TARGETS_MAX);
+        let new_ms =
+            analysis_ms.saturating_mul(new_targets) / self.details.configured_targets.max(1);
+        (!discarded_analysis.is_empty())
+            .then(|| advice(Kind::DiscardedAnalysis, analysis_ms.saturating_sub(new_ms), texts))
     }
 
     fn jobs(&self) -> Option<Advice> {
@@ -416,8 +416,16 @@ mod tests {
         fn limit_jobs(facts: &mut Facts) {
             (facts.evidence.job_limit_ms, facts.evidence.concurrent_actions) = (90_000, 2);
         }
+        fn discard(facts: &mut Facts, loaded_packages: u64, configured_targets: u64) {
+            facts.details = InvocationDetails {
+                discarded_analysis: "a".into(),
+                loaded_packages,
+                configured_targets,
+                ..Default::default()
+            };
+        }
         type Change<'a> = &'a dyn Fn(&mut Facts);
-        let rows: [(Change<'_>, _); 17] = [
+        let rows: [(Change<'_>, _); 19] = [
             (&|_| {}, None),
             (&|it| it.details.restart_reason = "no_daemon".into(), Some((Kind::ColdBazel, 5))),
             (&|it| it.details.discarded_analysis = "a".into(), Some((Kind::DiscardedAnalysis, 5))),
@@ -425,10 +433,9 @@ mod tests {
             (&|it| (limit_jobs(it), it.fitting = 2).1, None),
             (&|it| (limit_jobs(it), it.fitting = 4).1, Some((Kind::Jobs, 50))),
             (&|it| (it.shares.queue_ms, it.fitting) = (95_000, 2), Some((Kind::Slots, 50))),
-            (
-                &|it| (it.details.discarded_analysis, it.details.loaded_packages) = ("a".into(), 9),
-                None,
-            ),
+            (&|it| discard(it, 9, 0), None),
+            (&|it| discard(it, 1, 200), None),
+            (&|it| discard(it, 2, 1000), Some((Kind::DiscardedAnalysis, 3))),
             (&|it| (limit_jobs(it), it.evidence.remote_run_ms = 0).1, None),
             (&|it| it.shares.queue_ms = 95_000, Some((Kind::Slots, 90))),
             (&|it| it.evidence.throttle_ms = 90_000, Some((Kind::Throttle, 80))),
