@@ -208,7 +208,9 @@ async fn a_hit_that_has_printed_keeps_its_command() {
             (from_threads(), build_metadata(&format!("b{round}"), "//:a", "Genrule"));
         for (job, printed) in &jobs {
             // A result is always a record.
+            let mut attempts = 0..20;
             while client.get_result(&job.digest(), &from).await.is_none() {
+                attempts.next().expect("a result that was just stored is a hit");
                 let stdout_digest = client.put([(*printed).into()]).await.pop();
                 let result = ActionResult { stdout_digest, ..Default::default() };
                 client.put_result(&job.digest(), result, &Default::default()).await;
