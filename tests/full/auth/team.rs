@@ -252,7 +252,7 @@ fn a_mac_gets_no_platform_that_no_executor_has() {
     ]);
     let output = team.shell.run("touch MODULE.bazel; ringforge login --system macos <admin");
     assert!(output.contains("No executor took a test action"), "{output}");
-    team.shell.run("test ! -e .ringforge/BUILD.bazel");
+    team.shell.run("test -e .ringforge/BUILD.bazel -a ! -s .ringforge/BUILD.bazel");
 }
 
 #[test]
@@ -339,21 +339,28 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
         ("cd a; HOME=~/container ringforge login <~/two", "token:two", "one one two -"),
         ("cd a; HOME=~/container ringforge logout", "Logged out", "one one two -"),
         ("cd a; CI_JOB_ID=1 ringforge login <~/two", "token:two", "two two two -"),
-        ("export CI_JOB_ID=1; ringforge status", "token:two", "two two two two"),
+        // Parallel branches of Jenkins have one ID, so it counts only outside of workspaces.
+        ("export CI_JOB_ID=1; ringforge status", "token:two", "two two two -"),
+        ("cd c; CI_JOB_ID=1 ringforge logout", "not logged in", "two two two -"),
+        ("cd container; CI_JOB_ID=1 ringforge logout", "not logged in", "two two two -"),
         ("cd a; export CI_JOB_ID=2; ! ringforge status", "another CI job", "- - two -"),
         ("cd a; CI_JOB_ID=2 ringforge logout", "not logged in", "two two two -"),
         ("cd a; ! CI_JOB_ID=1 ringforge login none", "invitation", "two two two -"),
         // Without IDs, nothing tells that this job is not the one that has logged in.
         ("cd b; ! ringforge login none", "invitation", "two two - -"),
         ("cd b; BUILD_URL=/build/1 ringforge login <~/one", "token:one", "two two one -"),
-        ("export BUILD_URL=/build/2", "", "two two - -"),
+        ("export BUILD_URL=/build/2", "", "- - - -"),
+        ("export SYSTEM_JOBID=1 BUILD_BUILDID=1; cd b; ringforge login <~/one", "", "- - one -"),
+        ("export SYSTEM_JOBID=1 BUILD_BUILDID=2", "", "- - - -"),
         ("cd b; RUNNER_TRACKING_ID=github_1 ringforge login <~/one", "token:one", "two two one -"),
-        ("export RUNNER_TRACKING_ID=github_2", "", "two two - -"),
+        ("export RUNNER_TRACKING_ID=github_2", "", "- - - -"),
         ("export RUNNER_TRACKING_ID=0", "", "two two one -"),
         ("cd b/sub; ringforge logout", "Logged out", "two two - -"),
-        ("cd a; ringforge logout; ls ~/.config/ringforge/jobs", "Logged out", "- - - -"),
+        ("cd b/sub; ringforge login <~/one; cd ..; ringforge logout", "Logged out", "two two - -"),
+        ("cd a; rm -r .ringforge; export CI_JOB_ID=1", "", "- - - -"),
+        ("cd a; ringforge logout; rmdir ~/.config/ringforge/jobs", "Logged out", "- - - -"),
         ("ringforge login <~/one", "All jobs of this Unix user", "one one one one"),
-        ("cd a; ringforge login <~/two", "token:two", "two two one one"),
+        ("cd a; ringforge login <~/two", "get an earlier login", "two two one one"),
         ("echo >$(echo .config/ringforge/jobs/*/login.json)", "", "- - one one"),
         ("cd a; ringforge logout", "damaged", "one one one one"),
     ] {
@@ -383,6 +390,7 @@ fn the_login_of_a_job_without_an_id_is_refused_at_another_commit() {
         ("export CI=true; ringforge login <~/ci".to_owned(), true),
         (format!("export CI=true; {commit}; ringforge logout | grep 'Logged out'"), false),
         (format!("export CI=true CI_JOB_ID=1; ringforge login <~/ci; {commit}"), true),
+        (format!("export CI=true; CI_JOB_ID=1 ringforge login <~/ci; {commit}"), false),
         // A person may use that role too.
         (format!("ringforge login <~/ci; {commit}"), true),
     ] {
@@ -391,6 +399,16 @@ fn the_login_of_a_job_without_an_id_is_refused_at_another_commit() {
     }
     let output = team.shell.run(&format!("cd a; CI=true ringforge login <~/ci; {commit}; {calls}"));
     assert!(output.contains("is for another commit"), "{output}");
+}
+
+#[test]
+fn a_login_that_cant_write_to_its_checkout_stores_no_token() {
+    let team = Team::start(&[]);
+    let output = team.shell.run(
+        "ringforge invite ci --role ci >ci; mkdir a; cd a; touch MODULE.bazel .ringforge\n\
+         ! ringforge login <~/ci 2>&1; test ! -e ~/.config/ringforge/jobs",
+    );
+    assert!(output.contains("use --all-projects"), "{output}");
 }
 
 #[test]

@@ -57,7 +57,7 @@ pub(crate) async fn check(findings: &mut Findings, arguments: &NodeArguments) {
         Ok(node) => node,
         Err(error) => {
             let remedy =
-                "use HOST:PORT or grpcs://HOST:PORT, and check that the files are readable";
+                "correct the login, or the address (HOST:PORT or grpcs://HOST:PORT) and its files";
             return findings.error("address", format!("{error:#}"), remedy);
         }
     };

@@ -4,6 +4,7 @@ use crate::{
     login::scope::{ignore_absence, narrow, remove_general_login},
     node_client::{
         checkout_file,
+        ci_job::{CiJob, is_ci},
         saved_login::{
             CA_FILE_PREFIX, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, job_directory_of_checkout,
             login_directory,
@@ -14,12 +15,12 @@ use crate::{
 };
 use anyhow::Context;
 use std::{
-    fs,
+    env, fs,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-/// A job that was killed leaves its login. After this time it goes, if its checkout has gone too.
+/// A job that was killed leaves its login. After this time it goes, if its checkout no longer has it.
 const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The arguments of `ringforge logout`.
@@ -41,8 +42,11 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     let has_file = checkout_file::find().is_some();
     let chosen = match &arguments.node {
         Some(node) => SavedLogin::for_node(node)?,
-        None if has_file => SavedLogin::current()?.filter(|login| !login.is_of_other_job()),
-        None => SavedLogin::of_job()?.or_else(|| SavedLogin::of_workspace(&find_workspace()?)),
+        None if has_file => match SavedLogin::current()? {
+            Some(login) => Some(login).filter(|login| !login.is_of_other_job()),
+            None => find_job_login()?,
+        },
+        None => find_job_login()?.or_else(|| SavedLogin::of_workspace(&find_workspace()?)),
     };
     let is_one = arguments.node.is_some() || has_file;
     let directory = match &chosen {
@@ -55,10 +59,18 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     remove_directory(&directory)?;
     remove_unused_files()?;
     output::print_text(&format!(
-        "Logged out of {}. An invitation stays valid until it is revoked, and a running Bazel \
-         server keeps its token until `bazel shutdown`.\n",
+        "Logged out of {}. An invitation stays valid until it is revoked.\n",
         chosen.as_ref().map_or("all nodes", |login| &login.node)
     ))
+}
+
+/// For a directory without a login's file, such as a checkout after `git clean -x`. An ID alone is
+/// not enough, because it may be that of several jobs.
+fn find_job_login() -> anyhow::Result<Option<SavedLogin>> {
+    let directory = env::current_dir()?;
+    let is_here = |login: &SavedLogin| login.job.iter().any(|job| job.is_at(&directory));
+    let of_person = SavedLogin::of_job()?.filter(|_| !is_ci());
+    Ok(SavedLogin::of_all_jobs().into_iter().find(is_here).or(of_person))
 }
 
 /// Removes this checkout's CI login, unless it is certainly that of the current job. A killed job
@@ -79,7 +91,8 @@ pub(super) fn remove_unused_files() -> anyhow::Result<()> {
     for login in SavedLogin::of_all_jobs() {
         let directory = login.directory()?;
         let age = fs::metadata(&directory)?.modified()?.elapsed().unwrap_or_default();
-        if age > ABANDONED_AFTER && login.job.is_some_and(|job| !job.checkout.exists()) {
+        let is_unused = |job: CiJob| checkout_file::existing(&job.checkout).is_none();
+        if age > ABANDONED_AFTER && login.job.is_some_and(is_unused) {
             remove_directory(&directory)?;
         }
     }

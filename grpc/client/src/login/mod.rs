@@ -171,15 +171,7 @@ fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<S
     let caller = caller.map(|name| format!(" as {}", printable(name))).unwrap_or_default();
     let mut text = format!("Logged in to {}{caller}.\n", login.node);
     text += &format!("Bazel uses it {}.\n", scope::describe(login));
-    if is_ci() && login.job.is_none() {
-        text +=
-            "All jobs of this Unix user share it. Log in within a checkout to keep them apart.\n";
-    }
-    if is_ci() && login.job.as_ref().is_some_and(|job| !job.has_id()) {
-        text += "This job has no ID, so the login works in its checkout until Git has another \
-            commit there, even for the next job. To bind it to this job instead, set CI_JOB_ID in \
-            all steps to a value that differs for each job.\n";
-    }
+    text += &job_warnings(login);
     if login.job.is_none()
         && find_workspace().is_some()
         && SavedLogin::of_job().is_ok_and(|it| it.is_some())
@@ -207,6 +199,36 @@ fn summary(login: &SavedLogin, offer: &Offer, scope: &Scope) -> anyhow::Result<S
     }
     let executes = offer.executes && !offer.has_foreign_executors;
     Ok(text + &other_tools::advice(login, executes, offer.stores_results))
+}
+
+/// Which other CI jobs can use this login, or an earlier one.
+fn job_warnings(login: &SavedLogin) -> String {
+    let set_id = "To bind it to one job, set CI_JOB_ID in all steps to a value that differs for \
+        each job.";
+    let mut text = match (&login.job, is_ci()) {
+        (None, true) => "All jobs of this Unix user share it. Log in within a checkout to keep \
+            them apart.\n"
+            .to_owned(),
+        (Some(job), true) if !job.has_id() => format!(
+            "This job has no ID, so the next one in its checkout can use the login, unless Git \
+             has another commit there. {set_id}\n"
+        ),
+        (Some(job), false) if !job.has_id() => {
+            format!("Every build in this checkout uses it until `ringforge logout`. {set_id}\n")
+        }
+        _ => String::new(),
+    };
+    if let Ok(Some(general)) = SavedLogin::for_all_projects()
+        && login.job.is_some()
+        && is_ci()
+    {
+        text += &format!(
+            "Jobs of this Unix user that do not log in get an earlier login to {}. If a job has \
+             left it, run `ringforge logout` in the home directory, outside of a job.\n",
+            general.node
+        );
+    }
+    text
 }
 
 /// From the invitation in `text`, or the saved one that it names.

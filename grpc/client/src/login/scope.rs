@@ -30,6 +30,7 @@ use std::{
 };
 
 const NARROW_COMMAND: &str = "`ringforge login --this-project`";
+const BUILD_FILE: &str = "BUILD.bazel";
 
 pub(super) enum Scope {
     AllProjects,
@@ -94,6 +95,9 @@ impl Scope {
         login.job =
             if let Self::Job(root) = self { Some(CiJob::current(root.clone())) } else { None };
         self.check_conflicts(login)?;
+        if let Self::Workspace(root) | Self::Job(root) = self {
+            create_checkout_directory(root)?;
+        }
         if let Self::File(file) = self
             && !login.bazelrcs.contains(file)
         {
@@ -186,6 +190,18 @@ fn write_login(directory: &Path, login: &SavedLogin, settings: &str) -> anyhow::
     rewrite_file(&directory.join(BAZELRC_FILE), settings)
 }
 
+/// Git ignores it, and as a package of its own it is in no `glob` of the project.
+fn create_checkout_directory(root: &Path) -> anyhow::Result<()> {
+    let directory = root.join(checkout_file::DIRECTORY);
+    create_directory_like_parent(&directory).with_context(|| {
+        let path = directory.display();
+        format!("can't create {path}; in a read-only checkout, use --all-projects or --bazelrc")
+    })?;
+    write_checkout_file(&directory.join(".gitignore"), "*\n")?;
+    let build_file = directory.join(BUILD_FILE);
+    if build_file.exists() { Ok(()) } else { write_checkout_file(&build_file, "") }
+}
+
 /// Writes the file `name` of a checkout, and has `~/.bazelrc` import it.
 fn set_up_checkout(
     root: &Path,
@@ -205,16 +221,13 @@ fn set_up_checkout(
             fs::remove_file(earlier)?;
         }
     }
-    let created = create_directory_like_parent(&directory);
-    created.with_context(|| format!("can't create {}", directory.display()))?;
-    write_checkout_file(&directory.join(".gitignore"), "*\n")?;
     // They are kept with the login, so that they end with it.
     let hash = short_hash(file.as_os_str().as_encoded_bytes());
     let overrides = login.directory()?.join(hash + ".bazelrc");
     let own = [import_line(&overrides), import_line(&login.bazel_file()?)];
     let mut lines = [checkout_file::header()?, own].concat().join("\n") + "\n";
     if let Some(cpu) = foreign_executors {
-        write_checkout_file(&directory.join("BUILD.bazel"), &cpu.build_file())?;
+        write_checkout_file(&directory.join(BUILD_FILE), &cpu.build_file())?;
         lines += &linux_config();
     }
     ignore_absence(fs::remove_file(&overrides))?;

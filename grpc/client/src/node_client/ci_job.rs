@@ -11,7 +11,7 @@ use std::{
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
 /// They tell the jobs of a CI system apart.
-const JOB_VARIABLES: [&str; 17] = [
+const JOB_VARIABLES: [&str; 19] = [
     "GITHUB_RUN_ID",
     "GITHUB_RUN_ATTEMPT",
     "GITHUB_JOB",
@@ -22,7 +22,10 @@ const JOB_VARIABLES: [&str; 17] = [
     "BUILD_TAG",
     // TeamCity's. A step may change its `BUILD_NUMBER`.
     "BUILD_URL",
+    // Azure Pipelines repeats a job's ID in each run.
     "SYSTEM_JOBID",
+    "SYSTEM_JOBATTEMPT",
+    "BUILD_BUILDID",
     "CIRCLE_WORKFLOW_JOB_ID",
     "BITBUCKET_STEP_UUID",
     "TRAVIS_JOB_ID",
@@ -46,7 +49,7 @@ pub(crate) fn is_ci() -> bool {
 pub(crate) struct CiJob {
     pub checkout: PathBuf,
     variables: Variables,
-    /// Of the checkout, for a job without an ID. A later job that builds other code has another.
+    /// Of the checkout. It stands in for a missing ID: a job that builds other code has another.
     #[serde(default)]
     commit: Option<String>,
 }
@@ -70,7 +73,7 @@ fn job_variables() -> Variables {
 impl CiJob {
     pub(crate) fn current(checkout: PathBuf) -> Self {
         let variables = job_variables();
-        let commit = (is_ci() && variables.is_empty()).then(|| commit_of(&checkout)).flatten();
+        let commit = (is_ci() || !variables.is_empty()).then(|| commit_of(&checkout)).flatten();
         Self { checkout, variables, commit }
     }
 
@@ -79,9 +82,17 @@ impl CiJob {
         !self.variables.is_empty()
     }
 
-    /// Whether this process certainly belongs to the job.
+    /// Whether this process has the job's ID. Jenkins gives parallel branches the same.
     pub(crate) fn is_current(&self) -> bool {
         self.has_id() && self.variables == job_variables()
+    }
+
+    /// Whether `ringforge logout` in a directory without a login's file means this job.
+    pub(crate) fn is_at(&self, directory: &Path) -> bool {
+        let is_own = || self.is_current() || directory.join(".git").exists();
+        !self.is_other()
+            && (directory.starts_with(&self.checkout)
+                || self.checkout.starts_with(directory) && is_own())
     }
 
     /// Whether this process certainly belongs to another.
@@ -89,9 +100,11 @@ impl CiJob {
         self.differs_from(&job_variables())
     }
 
-    /// Whether the checkout may have the code of another job now.
+    /// Whether the checkout has another commit, and no ID shows that the job itself has changed it.
     pub(crate) fn has_left_its_commit(&self) -> bool {
-        self.commit.is_some() && self.commit != commit_of(&self.checkout)
+        let is_set = |name: &String| name == TRACKING_VARIABLE || variable(name).is_some();
+        let is_identified = self.has_id() && self.variables.keys().all(is_set);
+        !is_identified && self.commit.is_some() && self.commit != commit_of(&self.checkout)
     }
 
     /// Whether a Bazel command that this credential helper may serve belongs to another.
@@ -103,8 +116,11 @@ impl CiJob {
         })
     }
 
-    /// A job's containers may lack variables.
+    /// A job's containers may lack variables. Another CI system has none of them.
     fn differs_from(&self, other: &Variables) -> bool {
-        self.variables.iter().any(|(name, value)| other.get(name).is_some_and(|it| it != value))
+        let common = self.variables.iter().filter_map(|(name, own)| Some((own, other.get(name)?)));
+        let mut common = common.peekable();
+        let is_other_system = self.has_id() && !other.is_empty() && common.peek().is_none();
+        is_other_system || common.any(|(own, other)| own != other)
     }
 }

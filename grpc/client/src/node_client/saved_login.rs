@@ -110,8 +110,8 @@ impl SavedLogin {
         job_directories().filter_map(|directory| Self::read(&directory).ok()?).collect()
     }
 
-    /// The CI login of the checkout around the working directory. Elsewhere it is this job's, or
-    /// the only login of a person who has used an invitation of the role `ci`.
+    /// The CI login of the checkout around the working directory. Outside of workspaces it is
+    /// this job's, or the only login of a person who has used an invitation of the role `ci`.
     ///
     /// # Errors
     /// The checkout's is damaged. The user's login must not take its place.
@@ -119,12 +119,11 @@ impl SavedLogin {
         if let Some(directory) = job_directory_of_checkout() {
             let missing = "the login in this checkout is incomplete: run `ringforge login` again";
             return Self::read(&directory)?.context(missing).map(Some);
-        } else if checkout_file::find().is_some() {
+        } else if checkout_file::find().is_some() || find_workspace().is_some() {
             return Ok(None);
         }
         let jobs = Self::of_all_jobs();
-        let is_only =
-            jobs.len() == 1 && !is_ci() && find_workspace().is_none() && Self::all().is_empty();
+        let is_only = jobs.len() == 1 && !is_ci() && Self::all().is_empty();
         Ok(jobs.into_iter().find(|login| is_only || login.job.iter().any(CiJob::is_current)))
     }
 
