@@ -194,9 +194,12 @@ pub(crate) fn fingerprint_names(names: &[String]) -> u64 {
 
 /// Whether an action asks for the scratch directories of earlier ones. Elsewhere the property is a
 /// hint, because an executor that can't keep them runs the action just as correctly.
+///
+/// Bazel can add a property for a release build, but can neither remove nor change one.
 pub(crate) fn wants_warm_state(platform: &Platform) -> bool {
-    let value = property_value(Some(platform), "recycle-runner");
-    value.and_then(sandbox_request::parse_boolean) == Some(true)
+    let value =
+        |name| property_value(Some(platform), name).and_then(sandbox_request::parse_boolean);
+    value("recycle-runner") == Some(true) && value(REUSE_PROPERTY) != Some(false)
 }
 
 /// The value of the first property with this name.

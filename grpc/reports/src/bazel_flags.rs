@@ -94,7 +94,7 @@ impl BazelFlags {
         .into()
     }
 
-    /// For a build without persistent workers and reuse. The property also makes Bazel run the
+    /// For a build without persistent workers, warm state and reuse. The property also makes Bazel run the
     /// actions again whose outputs it has from an earlier build.
     pub fn release() -> Vec<String> {
         let without_workers = WORKERS_FLAG.replacen("--", "--no", 1);

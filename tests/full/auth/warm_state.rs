@@ -321,6 +321,61 @@ async fn a_command_that_writes_beside_its_sources_runs_once_with_the_other_bytec
 }
 
 #[tokio::test]
+async fn python_keeps_its_bytecode_when_a_test_copies_or_links_its_data() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "cp -p data /tmp/copy; ln -sf $PWD/data /tmp/link; rm /tmp/copy /tmp/link
+        PYTHONPYCACHEPREFIX=/tmp/pyc /usr/bin/python3 -S -v -c 'import kept' 2>&1 |
+        sed -n 's/^# code object from .*kept.*\\.pyc.*/warm/p'";
+    for (data, expected) in [("1", ""), ("2", "warm\n")] {
+        let inputs = InputTree::new().file("kept.py", "0").file("data", data);
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, expected, "{data}");
+    }
+}
+
+#[tokio::test]
+async fn python_fails_for_a_compilers_warning_that_has_become_an_error() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    for (file, first) in [("options", "default"), ("pytest.ini", "ignore")] {
+        let script =
+            format!("PYTHONPYCACHEPREFIX=/tmp/pyc /usr/bin/python3 -W $(cat {file}) -c 'import m'");
+        for (filter, exit_code) in [(first, 0), ("error", 1)] {
+            let inputs = InputTree::new().file("m.py", "1 is 2").file(file, filter);
+            let result = client.run(&job(&script).inputs(inputs)).await.result.unwrap();
+            assert_eq!(result.exit_code, exit_code, "{file}: {filter}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_cache_of_go_is_saved_with_its_test_results_expired() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "mkdir -p ~/go ~/other; cat ~/*/testexpire.txt; echo other >~/other/README
+        echo This directory holds cached build artifacts from the Go build system. >~/go/README";
+    for (input, expected) in [("1", ""), ("2", "9223372036854775807\n")] {
+        let job = job(script).inputs(InputTree::new().file("a", input));
+        assert_eq!(client.stdout(&job).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_release_build_gets_no_state_although_its_project_asks_for_one() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    for input in ["1", "2"] {
+        let job = job("ls /tmp; touch /tmp/left").inputs(InputTree::new().file("a", input));
+        let job = job.platform(&[RECYCLE, ("reuse-results", "false")]);
+        assert_eq!(client.stdout(&job).await, "", "{input}");
+    }
+}
+
+#[tokio::test]
 async fn an_input_that_is_moved_over_another_is_not_mistaken_for_it() {
     require_root!();
     let node = Node::temporary(&[]);

@@ -80,12 +80,16 @@ impl PythonSources {
 impl SourceChanges<'_> {
     /// `source` is relative to the root, and names a regular file.
     pub(crate) fn affect(&self, source: &str) -> bool {
-        let path = format!("{ROOT}/{source}");
-        if self.before.stamps.contains_key(&path) {
-            return with_ancestors(&path).any(|path| self.changed.contains(path));
+        if self.is_input(source) {
+            return with_ancestors(&format!("{ROOT}/{source}")).any(|it| self.changed.contains(it));
         }
         // A symlink is on its path, and may lead through any entry.
         !self.changed.is_empty()
+    }
+
+    /// Whether the inputs have it at this very path, without a symlink.
+    pub(crate) fn is_input(&self, source: &str) -> bool {
+        self.before.stamps.contains_key(&format!("{ROOT}/{source}"))
     }
 }
 

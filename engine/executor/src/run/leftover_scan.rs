@@ -1,6 +1,9 @@
 //! Measures the scratch directories that a run with warm state has left, without reading any file.
 
-use crate::inputs::{directories::open_directory, tree_writer::InputTime};
+use crate::{
+    inputs::{directories::open_directory, tree_writer::InputTime},
+    run::go_cache::MARKER_FILE,
+};
 use action::ExecError;
 use rustix::{
     fd::OwnedFd,
@@ -27,6 +30,8 @@ pub(super) struct Leftovers {
     pub(super) has_bytecode: bool,
     /// The paths of those that were written.
     pub(super) new_bytecode: Vec<String>,
+    /// The directories that may have become a cache of Go.
+    pub(super) new_go_caches: Vec<String>,
 }
 
 impl LeftoverScan {
@@ -58,6 +63,10 @@ impl LeftoverScan {
                 found.bytes = found.bytes.saturating_add(stat.st_size.unsigned_abs());
                 let is_new = self.state_time != InputTime(stat.st_mtime);
                 found.has_new_file |= is_new;
+                let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
+                if is_new && is_file && name.to_bytes() == MARKER_FILE.as_bytes() {
+                    found.new_go_caches.push(format!("./{path}"));
+                }
                 let is_bytecode = name.to_bytes().ends_with(b".pyc");
                 found.has_bytecode |= is_bytecode;
                 if is_new && is_bytecode && path.len() < PATH_BYTES_MAX {

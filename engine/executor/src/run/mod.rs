@@ -7,6 +7,7 @@ mod disk_choice;
 pub(crate) mod disk_contexts;
 mod disk_probe;
 pub(crate) mod disk_watch;
+mod go_cache;
 mod host_files;
 mod leftover_scan;
 pub(crate) mod memory_watch;

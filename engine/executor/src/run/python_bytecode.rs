@@ -20,10 +20,12 @@ use rustix::{
     fs::{AtFlags, Mode, OFlags, ResolveFlags},
 };
 use sandbox::EXEC_ROOT;
+use scheduler::OutputFiles;
 use siphasher::sip::{SipHasher13, SipHasher24};
 use std::{
+    collections::HashSet,
     fs::File,
-    io::Read,
+    io::{self, Read},
     os::unix::fs::{FileExt, MetadataExt},
 };
 
@@ -33,6 +35,71 @@ const FIRST_SIPHASH_13_MAGIC: u16 = 3450;
 /// The flags of a header with a hash that Python checks.
 const CHECKED_HASH: u32 = 0b11;
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Those of pytest, and of Python itself.
+const SETTINGS_FILES: [&str; 9] = [
+    "pytest.ini",
+    ".pytest.ini",
+    "pytest.toml",
+    ".pytest.toml",
+    "pyproject.toml",
+    "setup.cfg",
+    "tox.ini",
+    "conftest.py",
+    "sitecustomize.py",
+];
+
+/// What is known of a run that has written bytecode.
+pub(super) struct CompilingRun<'a> {
+    pub(super) input_time: InputTime,
+    pub(super) changes: SourceChanges<'a>,
+    /// Whether it has moved or linked an input, or set a time.
+    pub(super) has_placed_inputs: bool,
+    /// See [`find_warned_files`].
+    pub(super) warned_files: HashSet<String>,
+}
+
+impl CompilingRun<'_> {
+    /// Whether its bytecode for this path can stand for the source that is there now.
+    fn is_reliable(&self, source: &str) -> bool {
+        !self.changes.affect(source)
+            && (self.changes.is_input(source) || !self.has_placed_inputs)
+            && !self.warned_files.contains(source.rsplit('/').next().unwrap_or(source))
+    }
+}
+
+/// The names of the files about which a run has printed a warning, as `m.py:3: SyntaxWarning: …`.
+/// Bytecode does not repeat the compiler's warnings, although a later run may make them errors.
+pub(super) fn find_warned_files(output: &OutputFiles) -> io::Result<HashSet<String>> {
+    let mut names = HashSet::new();
+    for file in [&output.stdout, &output.stderr] {
+        let mut bytes = vec![0; file.metadata()?.len().min(FILE_BYTES_MAX) as usize];
+        file.read_exact_at(&mut bytes, 0)?;
+        let text = String::from_utf8_lossy(&bytes);
+        let paths =
+            text.lines().filter_map(|line| line.split_once("Warning: ")?.0.rsplit_once(".py:"));
+        let stems = paths.filter_map(|(path, _)| path.rsplit(['/', ' ']).next());
+        names.extend(stems.map(|stem| format!("{stem}.py")));
+    }
+    Ok(names)
+}
+
+/// The digests of the inputs that may choose which warnings are errors. Only runs with the same
+/// ones share bytecode, because an earlier run may have ignored a warning.
+pub(super) fn warning_settings(inputs: &Tree) -> Vec<u8> {
+    let (mut directories, mut hashes) = (vec![inputs], Vec::new());
+    while let Some(tree) = directories.pop() {
+        for entry in &tree.entries {
+            match &entry.node {
+                Node::Directory(child) => directories.push(child),
+                Node::File(file) if SETTINGS_FILES.contains(&&*entry.name) => {
+                    hashes.extend(file.digest.hash());
+                }
+                _ => {}
+            }
+        }
+    }
+    hashes
+}
 
 /// The directories of a run, while none of its processes is alive.
 pub(super) struct Bytecode<'a> {
@@ -52,15 +119,10 @@ impl<'a> Bytecode<'a> {
         Self { scratch, exec_root, exec_root_path: path.unwrap_or(EXEC_ROOT) }
     }
 
-    /// `path` is that of a `.pyc` file in `scratch`. `None` if it stays as it is. The run must not
-    /// have moved an input or set a time, or else another source may have been compiled.
-    pub(super) fn bind_to_content(
-        &self,
-        path: &str,
-        input_time: InputTime,
-        changes: &SourceChanges<'_>,
-    ) -> Option<()> {
-        let source_path = source_of(path, self.exec_root_path).filter(|it| !changes.affect(it))?;
+    /// `path` is that of a `.pyc` file in `scratch`. `None` if it stays as it is.
+    pub(super) fn bind_to_content(&self, path: &str, run: &CompilingRun<'_>) -> Option<()> {
+        let source_path = source_of(path, self.exec_root_path).filter(|it| run.is_reliable(it))?;
+        let input_time = run.input_time;
         let (file, code) = read(self.scratch, path, OFlags::RDWR)?;
         let (source_file, source) = read(self.exec_root, &source_path, OFlags::RDONLY)?;
         let [magic, flags, time, size] = header(&code)?;

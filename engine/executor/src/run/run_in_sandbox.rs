@@ -195,7 +195,7 @@ impl ActionRun<'_> {
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
-        self.end_warm_run(&root, &times, stored.is_ok());
+        self.end_warm_run(&root, (&times, output), stored.is_ok());
         self.record_used_inputs(&mut root, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
@@ -276,23 +276,24 @@ impl ActionRun<'_> {
             // The program may have hidden an EINTR. What it has cached makes the next run short.
             tracing::info!(action = %action.digest, cause = "signal", "running an action again");
             if report.exit_code == 0 {
-                self.collect_state(&root, &report.times);
+                self.collect_state(&root, (&report.times, output));
             }
             let left = self.new_state.as_ref();
             self.warm = self.warm.take().map(|warm| warm.again(context, action, left));
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
         }
-        let has_failed = end.exit_code().is_some_and(|code| {
-            code != 0 || root.python_sources.has_compiled_one_changed(&root.directory)
-        });
-        if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && has_failed) {
+        let has_failed = end.exit_code().is_some_and(|code| code != 0);
+        let is_void = has_failed
+            || end.exit_code().is_some()
+                && root.python_sources.has_compiled_one_changed(&root.directory);
+        if let Some(warm) = self.warm.take_if(|warm| warm.state().is_some() && is_void) {
             tracing::info!(action = %action.digest, cause = "warm", "running an action again");
             self.warm = warm.cold();
             self.usage.warm_start.get_or_insert_default().has_failed_warm = true;
             context.release_to_pool(slot, &mut root);
             (root, end, _) = self.run_again(slot, root, staging, output)?;
-            if end.exit_code() == Some(0) {
+            if has_failed && end.exit_code() == Some(0) {
                 tracing::info!(action = %action.digest, "dropping a warm state that failed a run");
                 warm.drop_state(action);
             }
@@ -333,20 +334,25 @@ impl ActionRun<'_> {
         Ok((root, end, lost.unwrap_or_default()))
     }
 
-    fn end_warm_run(&mut self, root: &ExecRoot, times: &TimeReport, has_result: bool) {
+    fn end_warm_run(
+        &mut self,
+        root: &ExecRoot,
+        traces: (&TimeReport, &OutputFiles),
+        has_result: bool,
+    ) {
         let Some(warm) = &self.warm else { return };
         self.usage.warm_start.get_or_insert_default().saves = warm.saves();
         match has_result && self.result.exit_code == 0 && !self.is_doubtful {
-            true => self.collect_state(root, times),
+            true => self.collect_state(root, traces),
             false => self.new_state = None,
         }
     }
 
     /// After a run that has succeeded.
-    fn collect_state(&mut self, root: &ExecRoot, times: &TimeReport) {
+    fn collect_state(&mut self, root: &ExecRoot, traces: (&TimeReport, &OutputFiles)) {
         let Some(warm) = self.warm.as_ref().filter(|warm| warm.may_save) else { return };
         let run_time = self.run_time().unwrap_or_default();
-        match warm.collect(self.context, self.job, root, times, run_time) {
+        match warm.collect(self.context, self.job, root, traces, run_time) {
             Ok(state) => self.new_state = state,
             Err(why) => self.usage.warm_start.get_or_insert_default().not_saved = why.to_string(),
         }

@@ -22,8 +22,9 @@ use crate::{
     outputs::collector::{OutputCollector, OutputLocation},
     run::{
         context::WorkerContext,
+        go_cache::expire_test_results,
         leftover_scan::{LeftoverScan, Leftovers},
-        python_bytecode::Bytecode,
+        python_bytecode::{Bytecode, CompilingRun, find_warned_files, warning_settings},
     },
 };
 use action::{
@@ -41,7 +42,7 @@ use proto::{
 };
 use rustix::fs::CWD;
 use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
-use scheduler::WorkerJob;
+use scheduler::{OutputFiles, WorkerJob};
 use std::{sync::Arc, thread, time::Duration};
 
 /// 1990-01-01. Each save adds a second, so a rewritten file never has the time of its predecessor.
@@ -94,7 +95,9 @@ impl WarmRun {
     pub(crate) fn look_up(context: &WorkerContext, action: &PreparedAction) -> Option<Self> {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
-        let command_key = state_key(action, epoch, action.command_digest.hash());
+        let inputs = context.input_reader().read(action).ok()?;
+        let command = [&action.command_digest.hash()[..], &warning_settings(&inputs)].concat();
+        let command_key = state_key(action, epoch, &command);
         let shared_key = state_key(action, epoch, &[]);
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
         let own = get_record(action, command_key);
@@ -106,7 +109,6 @@ impl WarmRun {
         if !may_save && found.is_none() {
             return None;
         }
-        let inputs = context.input_reader().read(action).ok()?;
         Some(Self { command_key, shared_key, action: action.digest, may_save, inputs, found })
     }
 
@@ -189,7 +191,7 @@ impl WarmRun {
         context: &WorkerContext,
         job: &WorkerJob,
         root: &ExecRoot,
-        times: &TimeReport,
+        (times, output): (&TimeReport, &OutputFiles),
         run_time: Duration,
     ) -> Result<Option<CollectedState>, ExecError> {
         let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
@@ -204,13 +206,17 @@ impl WarmRun {
         }
         self.check_size(context, action, &state)?;
         self.check_times(times)?;
-        if *times == TimeReport::default() && !state.new_bytecode.is_empty() {
+        if !state.new_bytecode.is_empty() {
             let bytecode = Bytecode::new(action, &scratch, &root.directory);
-            let changes = root.python_sources.changes(&root.directory);
-            for path in &state.new_bytecode {
-                bytecode.bind_to_content(path, self.input_time(), &changes);
-            }
+            let run = CompilingRun {
+                input_time: self.input_time(),
+                changes: root.python_sources.changes(&root.directory),
+                has_placed_inputs: *times != TimeReport::default(),
+                warned_files: find_warned_files(output)?,
+            };
+            state.new_bytecode.iter().for_each(|path| _ = bytecode.bind_to_content(path, &run));
         }
+        state.new_go_caches.iter().try_for_each(|path| expire_test_results(&scratch, path))?;
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
         let mut collector = OutputCollector::new(&store, &context.limits, directories, &job.cancel);
         collector.function = action.digest.function();
