@@ -20,7 +20,7 @@ pub(super) fn release(facts: &mut StreamFacts, is_end: bool) -> Vec<StoredEvent>
     let mut out = Converted { events: Vec::new(), files_to_keep: Vec::new(), facts };
     out.add_progress(&waiting);
     if is_end {
-        let rests = out.facts.consoles.each_mut().map(|it| std::mem::take(&mut it.held_back));
+        let rests = out.facts.consoles.each_mut().map(|it| it.take_rest());
         out.add_redacted_console(rests.concat());
     }
     out.events

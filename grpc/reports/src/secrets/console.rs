@@ -4,13 +4,17 @@
 use crate::secrets::{
     PIECE_BYTES_MAX, Secrets, WITHHELD,
     patterns::{REDACTED, redact_text, split_name},
+    replace_marked,
 };
 
 /// How far one output stream of Bazel is.
 #[derive(Default)]
 pub struct ConsoleState {
-    /// The end of the last event, which may be the start of a secret.
-    pub held_back: String,
+    /// The end of the last event, which may be the start of a secret. It is masked only with what
+    /// follows, because one secret may be the start of another.
+    held_back: String,
+    /// Which of its bytes are known to be secret.
+    marks: Vec<bool>,
     is_in_environment: bool,
     /// Whether a variable's value goes on in the next line.
     is_in_value: bool,
@@ -21,19 +25,28 @@ impl Secrets {
     /// Redacts a complete text.
     pub fn redact(&self, text: &str) -> String {
         let mut state = ConsoleState::default();
-        self.redact_next(&mut state, text) + &state.held_back
+        self.redact_next(&mut state, text) + &state.take_rest()
     }
 
     /// Redacts the next part of a stream.
     pub fn redact_next(&self, state: &mut ConsoleState, text: &str) -> String {
         let mut text = std::mem::take(&mut state.held_back) + text;
+        let known = std::mem::take(&mut state.marks);
         if self.is_incomplete && !text.is_empty() {
             let has_notice = std::mem::replace(&mut state.is_withheld, true);
             return if has_notice { String::new() } else { format!("{WITHHELD}\n") };
         }
         if !self.is_empty() {
-            text = self.mask(&text);
-            state.held_back = text.split_off(text.len() - self.longest_start_at_end(&text));
+            let mut marks = self.find(text.as_bytes()).unwrap_or_else(|| vec![false; text.len()]);
+            marks.iter_mut().zip(known).for_each(|(mark, is_known)| *mark |= is_known);
+            let mut end = text.len() - self.longest_start_at_end(&text);
+            // A value that is cut there would be replaced twice.
+            if marks.get(end) == Some(&true) {
+                let before = marks[..end].iter().rev().take(PIECE_BYTES_MAX);
+                end = text.floor_char_boundary(end - before.take_while(|mark| **mark).count());
+            }
+            (state.held_back, state.marks) = (text.split_off(end), marks.split_off(end));
+            text = masked(&text, &marks);
         }
         text.split_inclusive('\n').map(|line| state.redact_line(line)).collect()
     }
@@ -54,7 +67,16 @@ impl Secrets {
     }
 }
 
+fn masked(text: &str, marks: &[bool]) -> String {
+    String::from_utf8_lossy(&replace_marked(text.as_bytes(), marks, REDACTED)).into_owned()
+}
+
 impl ConsoleState {
+    /// What was held back, for the end of the stream.
+    pub fn take_rest(&mut self) -> String {
+        masked(&std::mem::take(&mut self.held_back), &std::mem::take(&mut self.marks))
+    }
+
     /// Bazel prints an environment as `exec env - \`, and then `  NAME=VALUE \` for each variable.
     fn redact_line(&mut self, line: &str) -> String {
         let content = line.trim_end_matches(['\r', '\n']);
@@ -119,6 +141,19 @@ mod tests {
     }
 
     #[test]
+    fn a_value_that_begins_with_another_is_masked_wherever_the_stream_is_cut() {
+        let mut secrets = Secrets::default();
+        let values = ["swordfish", "swordfish-pie", "eel-pie"];
+        secrets.learn(&values.map(|value| format!("--test_env=TOKEN={value}")));
+        let text = "1 swordfish-pie 2";
+        for cut in 0..=text.len() {
+            let mut state = ConsoleState::default();
+            let parts = [&text[..cut], &text[cut..]].map(|it| secrets.redact_next(&mut state, it));
+            assert_eq!(parts.concat() + &state.take_rest(), "1 <redacted> 2", "{cut}");
+        }
+    }
+
+    #[test]
     fn a_declared_value_is_masked_wherever_the_stream_is_cut() {
         let mut random = SeededRandom::new(1);
         for option in [
@@ -140,7 +175,7 @@ mod tests {
                 let mut state = ConsoleState::default();
                 let parts =
                     [&text[..cut], &text[cut..]].map(|part| secrets.redact_next(&mut state, part));
-                let shown = parts.concat() + &state.held_back;
+                let shown = parts.concat() + &state.take_rest();
                 assert_eq!(shown.replace("'s", "'"), "clang-17: \"'<redacted>\" ü", "{option}");
             }
         }

@@ -1,6 +1,9 @@
 //! Bazel's options that carry any text. Their values are hidden like those of variables.
 
-use crate::secrets::patterns::{has_random_word, is_revision_name, is_secret_name, split_name};
+use crate::secrets::{
+    generated_parts, is_path,
+    patterns::{has_random_word, is_identifier, is_revision_name, is_secret_name, split_name},
+};
 
 /// The keys of `--build_metadata` that pages show as fields, and the allow list itself.
 const SHOWN_METADATA: [&str; 15] = [
@@ -45,7 +48,12 @@ pub(super) fn find_value(text: &str, value_bytes: fn(&str) -> usize) -> Option<F
         {
             (&option[2..], rest)
         }
-        _ => return None,
+        _ => {
+            let value = &rest[..value_bytes(rest)];
+            let (name, secret) = find_in_build_option(option, value)?;
+            let start = text.len() - rest.len() + value.substr_range(secret)?.start;
+            return Some(FreeFormValue { name, start });
+        }
     };
     let whole = &value[..value_bytes(value)];
     let is_flag_or_label = ["--", "//"].iter().any(|start| whole.starts_with(start))
@@ -54,6 +62,35 @@ pub(super) fn find_value(text: &str, value_bytes: fn(&str) -> usize) -> Option<F
     let is_shown =
         whole.len() < super::PIECE_BYTES_MIN || SWITCHES.contains(&whole) || is_flag_or_label;
     (!is_shown).then_some(FreeFormValue { name, start: text.len() - value.len() })
+}
+
+/// The first secret in a Starlark flag or an option such as `--copt`, with its name. The rest of
+/// these is shown, because it explains misses.
+fn find_in_build_option<'a>(option: &'a str, value: &'a str) -> Option<(&'a str, &'a str)> {
+    let is_starlark = ["--//", "--@"].iter().any(|start| option.starts_with(start));
+    (is_starlark || option.ends_with("opt")).then_some(())?;
+    let mut all = is_starlark.then_some((option, value)).into_iter().chain(assignments(value));
+    all.find(|(name, value)| {
+        is_password(name, value) || generated_parts(name, value).next().is_some()
+    })
+}
+
+/// The pairs of a list such as `-Wl,--defsym,a=b` or `Server=db;Password=c`.
+fn assignments(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    let parts = text.split(|letter: char| letter.is_whitespace() || ",;".contains(letter));
+    let pairs = parts.filter_map(|part| part.split_once('='));
+    pairs.filter(|(_, value)| !value.is_empty())
+}
+
+fn is_password(name: &str, value: &str) -> bool {
+    (is_secret_name(name) || name.eq_ignore_ascii_case("pwd"))
+        && !is_path(value)
+        && !is_identifier(name, value)
+}
+
+/// The values with a secret name inside of a value, as in a database's connection string.
+pub(super) fn inner_passwords(value: &str) -> impl Iterator<Item = &str> {
+    assignments(value).filter(|(name, value)| is_password(name, value)).map(|(_, value)| value)
 }
 
 /// What to mask elsewhere of such a value, which may be a command, a header, a DSN or JSON.
@@ -65,7 +102,7 @@ pub(super) fn secret_parts<'a>(name: &str, value: &'a str) -> Vec<&'a str> {
     let named = pairs.filter(|(name, _)| is_name(name) && is_secret_name(name)).map(|it| it.1);
     let random = value.split(|letter: char| !letter.is_ascii_alphanumeric());
     let random = random.filter(|word| has_random_word(word) && !is_revision_name(name));
-    named.filter(|word| !super::is_path(word)).chain(random).collect()
+    named.filter(|word| !is_path(word)).chain(random).collect()
 }
 
 #[cfg(test)]
@@ -89,6 +126,13 @@ mod tests {
                 "--build_metadata=HOOK=*",
                 "c0ffee0c0ffee0",
             ),
+            ("--per_file_copt=a@-DSECRET=swordfish", "--per_file_copt=a@-DSECRET=*", "swordfish"),
+            ("--linkopt=-Wl,secret=swordfish,-z", "--linkopt=-Wl,secret=*", "swordfish"),
+            ("--copt=-DLICENSE=AB12CD34EF56", "--copt=-DLICENSE=*", "AB12CD34EF56"),
+            ("--//app:license=AB12CD34EF56", "--//app:license=*", "AB12CD34EF56"),
+            ("--action_env=DB=Server=db;Password=swordfish;", "--action_env=DB=*", "swordfish"),
+            ("--test_env=DB=Pwd=swordfish;Server=db", "--test_env=DB=*", "swordfish"),
+            ("--action_env=DBPASS=swordfish", "--action_env=DBPASS=*", "swordfish"),
             ("--client_env=MYSQL_PWD=swordfish", "--client_env=MYSQL_PWD=*", "swordfish"),
         ] {
             let (options, mut secrets) = ([option.to_owned()], Secrets::default());
@@ -112,7 +156,8 @@ mod tests {
     fn switches_and_allowed_names_are_shown() {
         let options = "--build_metadata=ALLOW_ENV=FLAVOR --define=FLAVOR=vanilla --define=a=large \
             --define=ssl=disabled --test_arg=--verbose --run_under=//tools:trace \
-            --build_metadata=BRANCH_NAME=feature/cart";
+            --build_metadata=BRANCH_NAME=feature/cart --copt=-mavx512vpopcntdq --//app:mode=optimized \
+            --copt=-DGIT_COMMIT=c0ffee0c0ffee0 --copt=--sysroot=/nix/store/c0ffee0c0ffee0-glibc";
         let options: Vec<String> = options.split_whitespace().map(str::to_owned).collect();
         let mut secrets = Secrets::default();
         secrets.learn(&options);

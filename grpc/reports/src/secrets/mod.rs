@@ -133,6 +133,7 @@ impl Secrets {
     pub fn learn_variables(&mut self, command: &Command) {
         for EnvironmentVariable { name, value } in &command.environment_variables {
             self.learn_urls(value, true);
+            free_form::inner_passwords(value).for_each(|password| self.add(password, true));
             if self.allowed.contains(name) {
                 continue;
             }
@@ -151,6 +152,7 @@ impl Secrets {
             let names_file = FILE_ENDINGS.iter().any(|ending| name.ends_with(ending));
             is_secret_name(name) && !is_identifier(name, value) && !names_file
                 || !url_secrets(value).is_empty()
+                || free_form::inner_passwords(value).next().is_some()
                 || !value.contains(['.', ' ']) && generated_parts(name, value).next().is_some()
         });
         let environment_variables = named.cloned().collect();
@@ -240,6 +242,11 @@ impl Secrets {
         let is_inherited = variable.is_some_and(|name| self.inherited.contains(name));
         let is_in_commands = is_inherited || is_command_option(option);
         self.learn_urls(option, is_in_commands);
+        if is_in_commands && let Some((name, value)) = option.split_once('=') {
+            let value =
+                value.split_once('=').filter(|_| name.ends_with("_env")).map_or(value, |it| it.1);
+            free_form::inner_passwords(value).for_each(|password| self.add(password, true));
+        }
         if let Some(FreeFormValue { name, start }) = self.hidden_value(option) {
             let parts = free_form::secret_parts(name, &option[start..]);
             parts.into_iter().for_each(|part| self.add(part, is_in_commands));

@@ -7,7 +7,8 @@ pub const REDACTED: &str = "<redacted>";
 /// What all kinds of private keys have in their PEM header.
 pub(super) const PRIVATE_KEY: &str = "PRIVATE KEY--";
 /// A name has a secret value if one of its words ends with one of these,
-const SECRET_ENDINGS: [&str; 5] = ["token", "apikey", "accesskey", "privatekey", "secretkey"];
+const SECRET_ENDINGS: [&str; 6] =
+    ["token", "apikey", "accesskey", "privatekey", "secretkey", "dbpass"];
 /// or is one of these,
 const SECRET_WORDS: [&str; 9] =
     ["jwt", "key", "auth", "pass", "pat", "cookie", "signature", "sig", "creds"];
