@@ -9,6 +9,7 @@ use crate::{
     disk_builds::{DiskBuilds, THREADS},
     findings::Findings,
     ingest::broken_streams::BrokenStreams,
+    printed_actions::RecentlyChecked,
     recorder::Recorder,
     replication::Replicator,
     store::{BuildStore, Retention},
@@ -54,6 +55,8 @@ pub struct BuildsConfig {
     /// Memory for what queries and pages read.
     pub memory_bytes: usize,
     pub shown_variables: Vec<String>,
+    /// How long the CAS keeps a blob that was read, at least.
+    pub lease: Duration,
 }
 
 /// What the build features use of their node.
@@ -79,6 +82,7 @@ pub struct SharedState {
     /// The memory for the execution logs of one analysis.
     pub(crate) log_bytes_max: usize,
     pub(crate) shown_variables: Vec<String>,
+    pub(crate) recently_checked: Mutex<RecentlyChecked>,
     pub(crate) full_streams: Arc<Semaphore>,
     pub(crate) broken_streams: BrokenStreams,
     pub(crate) kept_file_reads: Arc<Semaphore>,
@@ -104,6 +108,7 @@ impl BuildContext {
             analyses: Arc::new(Semaphore::new(ANALYSES_MAX)),
             log_bytes_max: config.memory_bytes / ANALYSES_MAX,
             shown_variables: config.shown_variables,
+            recently_checked: Mutex::new(RecentlyChecked::new(config.lease)),
             full_streams: Arc::new(Semaphore::new(FULL_STREAMS_MAX)),
             kept_file_reads: Arc::new(Semaphore::new(KEPT_FILE_READS_MAX)),
             state_disk: config.state_disk,

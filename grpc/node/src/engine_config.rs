@@ -334,6 +334,7 @@ pub(crate) fn builds(
         bytes_max: settings.builds.disk_bytes_max(store.live_settings.bytes_max()),
         memory_bytes: memory.reports as usize,
         shown_variables: settings.builds.shown_variables.clone(),
+        lease: settings.store.lease,
         copies: settings.cluster.copies,
         out_after: settings.cluster.out_after,
     }
