@@ -264,7 +264,7 @@ fn report_text(report: &BuildReport, node_flags: &str) -> String {
     let client = if build.client.is_empty() { "this machine" } else { &build.client };
     let mut text = format!(
         "build {}\n\
-         {} at {}, took {took}, last call {ago} ago\n\
+         {} at {}, its calls took {took}, last call {ago} ago\n\
          hits {} ({}), misses {}, {} uploaded, {} downloaded, as counted by the node\n",
         printable(&build.id),
         printable(&build.tool),

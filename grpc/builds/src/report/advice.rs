@@ -19,15 +19,13 @@ use tokio::time::timeout;
 const SAVED_DIVISOR: u64 = 10;
 const SAVED_MS_MIN: u64 = 1000;
 /// How long a report waits for the scheduler, and for the causes of misses.
-const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
+pub(super) const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
 /// Longer uploads are limited by the line, and then more at a time do not help.
 const UPLOAD_ROUND_TRIPS_MAX: u64 = 4;
 /// Nearer to the node, uploads wait for the client's CPUs, and more at a time do not help either.
 const ROUND_TRIP_MS_MIN: u64 = 5;
 /// Each worker is cold for its first compilation.
 const COMPILATIONS_MIN: u64 = 8;
-/// Several times the configured targets that a package has on average.
-const PACKAGE_TARGETS_MAX: u64 = 200;
 /// Bazel's limit.
 const SHARDS_MAX: usize = 50;
 /// The parts of the build's page that have the evidence.
@@ -49,6 +47,8 @@ struct Facts {
     upload_ms: Option<u64>,
     /// The build's executions; 0 without a record of the calls.
     executions: u64,
+    /// The part of the build's targets that the discarded analysis is known to have had.
+    analyzed_share: f64,
     /// Whether the farm has them, and the build has not asked for them.
     lacks_workers: bool,
 }
@@ -110,6 +110,9 @@ impl MaskedBuild {
             executions,
             ..Facts::default()
         };
+        if !facts.details.discarded_analysis.is_empty() {
+            facts.analyzed_share = self.find_analyzed_share().await.unwrap_or_default();
+        }
         if let Some(farm) = &self.builds.context.node.executions {
             let queue =
                 timeout(LOOKUP_TIME_MAX, farm.queue_summary()).await.ok().and_then(Result::ok);
@@ -291,22 +294,14 @@ impl Facts {
                 ["Keep Bazel warm", &text, line, TIMELINE],
             ));
         }
-        let doubt = match self.details.loaded_packages {
-            0 => "",
-            _ => " That saves less if the packages that Bazel also loaded had many new targets.",
-        };
         let text = format!(
             "Bazel discarded its analysis: {discarded_analysis}. Use the same options in all \
-             commands.{doubt} With this line, Bazel refuses a change."
+             commands. With this line, Bazel refuses a change."
         );
         let texts =
             ["Keep the analysis cache", &text, "build --noallow_analysis_cache_discard", CONSOLE];
-        // Packages that are new to the server would have been analyzed anyway.
-        let new_targets = self.details.loaded_packages.saturating_mul(PACKAGE_TARGETS_MAX);
-        let new_ms =
-            analysis_ms.saturating_mul(new_targets) / self.details.configured_targets.max(1);
-        (!discarded_analysis.is_empty())
-            .then(|| advice(Kind::DiscardedAnalysis, analysis_ms.saturating_sub(new_ms), texts))
+        let saved_ms = (analysis_ms as f64 * self.analyzed_share) as u64;
+        (saved_ms > 0).then(|| advice(Kind::DiscardedAnalysis, saved_ms, texts))
     }
 
     fn jobs(&self) -> Option<Advice> {
@@ -416,26 +411,16 @@ mod tests {
         fn limit_jobs(facts: &mut Facts) {
             (facts.evidence.job_limit_ms, facts.evidence.concurrent_actions) = (90_000, 2);
         }
-        fn discard(facts: &mut Facts, loaded_packages: u64, configured_targets: u64) {
-            facts.details = InvocationDetails {
-                discarded_analysis: "a".into(),
-                loaded_packages,
-                configured_targets,
-                ..Default::default()
-            };
-        }
         type Change<'a> = &'a dyn Fn(&mut Facts);
-        let rows: [(Change<'_>, _); 19] = [
+        let rows: [(Change<'_>, _); 17] = [
             (&|_| {}, None),
             (&|it| it.details.restart_reason = "no_daemon".into(), Some((Kind::ColdBazel, 5))),
-            (&|it| it.details.discarded_analysis = "a".into(), Some((Kind::DiscardedAnalysis, 5))),
+            (&|it| it.analyzed_share = 0.6, Some((Kind::DiscardedAnalysis, 3))),
             (&limit_jobs, Some((Kind::Jobs, 80))),
             (&|it| (limit_jobs(it), it.fitting = 2).1, None),
             (&|it| (limit_jobs(it), it.fitting = 4).1, Some((Kind::Jobs, 50))),
             (&|it| (it.shares.queue_ms, it.fitting) = (95_000, 2), Some((Kind::Slots, 50))),
-            (&|it| discard(it, 9, 0), None),
-            (&|it| discard(it, 1, 200), None),
-            (&|it| discard(it, 2, 1000), Some((Kind::DiscardedAnalysis, 3))),
+            (&|it| it.details.discarded_analysis = "a".into(), None),
             (&|it| (limit_jobs(it), it.evidence.remote_run_ms = 0).1, None),
             (&|it| it.shares.queue_ms = 95_000, Some((Kind::Slots, 90))),
             (&|it| it.evidence.throttle_ms = 90_000, Some((Kind::Throttle, 80))),

@@ -4,6 +4,7 @@
 //! them for every caller but a node. `advice.rs` ranks what would save time.
 
 mod advice;
+mod earlier_analysis;
 mod masking;
 
 pub use self::masking::{FILE_BYTES_MAX, MaskedBuild, line_start};
