@@ -94,8 +94,8 @@ impl BazelFlags {
         .into()
     }
 
-    /// For a build without persistent workers, warm state and reuse. The property also makes Bazel run the
-    /// actions again whose outputs it has from an earlier build.
+    /// For a build without persistent workers, warm state and reuse. The property also makes Bazel
+    /// run the actions again whose outputs it has from an earlier build.
     pub fn release() -> Vec<String> {
         let without_workers = WORKERS_FLAG.replacen("--", "--no", 1);
         vec![without_workers, "--remote_default_exec_properties=reuse-results=false".to_owned()]

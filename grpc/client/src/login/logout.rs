@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// A job that was killed leaves its login. After this time it goes, if its checkout no longer has it.
+/// A killed job leaves its login. After this time it goes, if its checkout no longer has it.
 const ABANDONED_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// The arguments of `ringforge logout`.

@@ -156,8 +156,9 @@ mod tests {
     fn switches_and_allowed_names_are_shown() {
         let options = "--build_metadata=ALLOW_ENV=FLAVOR --define=FLAVOR=vanilla --define=a=large \
             --define=ssl=disabled --test_arg=--verbose --run_under=//tools:trace \
-            --build_metadata=BRANCH_NAME=feature/cart --copt=-mavx512vpopcntdq --//app:mode=optimized \
-            --copt=-DGIT_COMMIT=c0ffee0c0ffee0 --copt=--sysroot=/nix/store/c0ffee0c0ffee0-glibc";
+            --build_metadata=BRANCH_NAME=feature/cart --copt=-mavx512vpopcntdq \
+            --//app:mode=optimized --copt=-DGIT_COMMIT=c0ffee0c0ffee0 \
+            --copt=--sysroot=/nix/store/c0ffee0c0ffee0-glibc";
         let options: Vec<String> = options.split_whitespace().map(str::to_owned).collect();
         let mut secrets = Secrets::default();
         secrets.learn(&options);
