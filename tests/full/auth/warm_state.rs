@@ -292,10 +292,12 @@ async fn python_without_hash_checks_runs_a_module_that_is_replaced_for_a_moment(
         ("a/p", "mv a c; mv b a", "mv a b; mv c a"),
         ("link/p", "mv link c; ln -s b link", "rm link; mv c link"),
         ("link/p", "mv a c; mv b a", "mv a b; mv c a"),
+        ("far/p", "mv empty c; mkdir -p x/y; cp -r b x/a; ln -s x/y empty", "rm empty; mv c empty"),
     ] {
         let replaced = format!("{replace}; import {path}; {restore}");
         for (step, expected) in [(format!("import {path}"), "a\n"), (replaced.clone(), "b\n")] {
             let inputs = InputTree::new().directory("a", package("a")).directory("b", package("b"));
+            let inputs = inputs.directory("empty", InputTree::new()).symlink("far", "empty/../a");
             let job = job(script).inputs(inputs.symlink("link", "a").file("step", step.clone()));
             let job = job.platform(&[RECYCLE, ("runner-recycling-key", &replaced)]);
             assert_eq!(client.stdout(&job).await, expected, "{step}");

@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 
 const ROOT: &str = ".";
 
-/// The `.py` files and symlinks among the inputs, and the directories above them, before a run.
+/// The `.py` files, symlinks and directories among the inputs, before a run.
 #[derive(Debug, Default)]
 pub(crate) struct PythonSources {
     /// By a path that begins with [`ROOT`]. `None` if the entry could not be examined.
@@ -31,6 +31,10 @@ pub(crate) struct SourceChanges<'a> {
 impl PythonSources {
     /// Call it when the node has made its last change to `root`.
     pub(crate) fn record(&mut self, root: &OwnedFd, inputs: &Tree) {
+        let mut add = |path: String| {
+            let stamp = stamp(root, &path);
+            self.stamps.insert(path, stamp);
+        };
         let mut directories = vec![(ROOT.to_owned(), inputs)];
         while let Some((parent, tree)) = directories.pop() {
             for entry in &tree.entries {
@@ -38,17 +42,10 @@ impl PythonSources {
                 match &entry.node {
                     Node::Directory(child) => directories.push((path(), child)),
                     Node::File(_) if !entry.name.ends_with(".py") => {}
-                    Node::File(_) | Node::Symlink(_) => self.add(root, &path()),
+                    Node::File(_) | Node::Symlink(_) => add(path()),
                 }
             }
-        }
-    }
-
-    fn add(&mut self, root: &OwnedFd, path: &str) {
-        for path in with_ancestors(path) {
-            if self.stamps.insert(path.to_owned(), stamp(root, path)).is_some() {
-                break;
-            }
+            add(parent);
         }
     }
 
@@ -58,10 +55,10 @@ impl PythonSources {
             |path: &&str| stamp(root, path).is_none_or(|now| self.stamps[*path] != Some(now));
         let touched: HashSet<&str> =
             self.stamps.keys().map(String::as_str).filter(differs).collect();
-        let directories: HashSet<&str> = self.stamps.keys().filter_map(|it| parent(it)).collect();
         // A new entry changes only its directory. A rename also changes the parent.
         let is_changed = |path: &&str| {
-            !directories.contains(path) || parent(path).is_some_and(|it| touched.contains(it))
+            !self.stamps[*path].is_some_and(|stamp| stamp.is_directory())
+                || parent(path).is_some_and(|it| touched.contains(it))
         };
         SourceChanges {
             before: self,
