@@ -282,14 +282,12 @@ pub struct ExitReport {
     pub times: TimeReport,
 }
 
-/// How an action has given paths files with another time than the current one.
+/// How an action has given files another time than the current one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeReport {
     /// The first and the last of the modification times that it has set, in Unix seconds.
     pub set_times: Option<(i64, i64)>,
-    /// Whether it has renamed an input or linked to one, or made a symlink that might lead to one.
-    pub has_moved_input: bool,
-    /// Whether it may have done either in a call that the init could not read.
+    /// Whether it may have set one in a call that the init could not read.
     pub has_unseen_call: bool,
 }
 

@@ -20,6 +20,7 @@ mod provenance;
 mod remote_workers;
 mod team;
 mod tokens;
+mod warm_python;
 mod warm_state;
 
 use caller::Caller;

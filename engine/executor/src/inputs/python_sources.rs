@@ -85,7 +85,7 @@ impl SourceChanges<'_> {
     }
 
     /// Whether the inputs have it at this very path, without a symlink.
-    pub(crate) fn is_input(&self, source: &str) -> bool {
+    fn is_input(&self, source: &str) -> bool {
         self.before.stamps.contains_key(&format!("{ROOT}/{source}"))
     }
 }

@@ -13,6 +13,7 @@ use rustix::{
 const DEPTH_MAX: usize = 256;
 /// No longer path can be opened.
 const PATH_BYTES_MAX: usize = 4096;
+const PYTHON_LIBRARIES_MAX: usize = 8;
 
 pub(super) struct LeftoverScan {
     /// The time of the staged state.
@@ -30,6 +31,8 @@ pub(super) struct Leftovers {
     pub(super) has_bytecode: bool,
     /// The paths of those that were written.
     pub(super) new_bytecode: Vec<String>,
+    /// The directories that may have the bytecode of Python's standard library.
+    pub(super) python_libraries: Vec<String>,
     /// The directories that may have become a cache of Go.
     pub(super) new_go_caches: Vec<String>,
 }
@@ -57,7 +60,13 @@ impl LeftoverScan {
             let stat = rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW)?;
             found.entries += 1;
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                let path = format!("{path}{}/", name.to_string_lossy());
+                let is_library = (path.ends_with("/lib/") || path.ends_with("/lib64/"))
+                    && name.to_bytes().starts_with(b"python3.");
+                let path = format!("{path}{}", name.to_string_lossy());
+                if is_library && found.python_libraries.len() < PYTHON_LIBRARIES_MAX {
+                    found.python_libraries.push(path.clone());
+                }
+                let path = path + "/";
                 self.add(&open_directory(parent, name)?, &path, found)?;
             } else {
                 found.bytes = found.bytes.saturating_add(stat.st_size.unsigned_abs());

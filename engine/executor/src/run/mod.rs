@@ -1,5 +1,6 @@
 //! Runs one action: its sandbox, its limits, and what it used.
 
+mod bytecode_check;
 pub(crate) mod context;
 pub(crate) mod cpu_pool;
 pub(crate) mod device_pool;

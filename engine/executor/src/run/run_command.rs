@@ -200,7 +200,7 @@ enum Interruption {
 
 /// Starts the command in `cgroup`. If the kernel refuses that and the action has no limits, starts
 /// it outside and sets `cgroup` to `None`.
-fn spawn(
+pub(super) fn spawn(
     spawner: &Spawner,
     spec: &SandboxSpec,
     streams: &[impl AsFd; 2],
@@ -220,7 +220,10 @@ fn spawn(
 
 /// The sandbox of an action, for the next one. If the action is not known to have ended, this kills
 /// it and waits for its end: others get its devices afterwards.
-fn keep_or_end(mut child: SandboxedProcess, has_ended: bool) -> Option<SandboxedProcess> {
+pub(super) fn keep_or_end(
+    mut child: SandboxedProcess,
+    has_ended: bool,
+) -> Option<SandboxedProcess> {
     if !has_ended {
         child.kill();
         // An error means that nobody can wait for it.

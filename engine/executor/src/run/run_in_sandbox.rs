@@ -195,8 +195,8 @@ impl ActionRun<'_> {
         output.end(is_whole);
         let is_alone = ended.is_ok() && !action.network && !action.sandbox.mode.containers;
         let stored = self.store_outputs(&root, output, ended);
-        self.end_warm_run(&root, (&times, output), stored.is_ok());
         self.record_used_inputs(&mut root, stored.is_ok());
+        self.end_warm_run(slot, &root, &times, stored.is_ok());
         root.release_layers();
         if are_processes_dead {
             self.context.release_to_pool(slot, &mut root);
@@ -276,7 +276,7 @@ impl ActionRun<'_> {
             // The program may have hidden an EINTR. What it has cached makes the next run short.
             tracing::info!(action = %action.digest, cause = "signal", "running an action again");
             if report.exit_code == 0 {
-                self.collect_state(&root, (&report.times, output));
+                self.collect_state(slot, &root, &report.times);
             }
             let left = self.new_state.as_ref();
             self.warm = self.warm.take().map(|warm| warm.again(context, action, left));
@@ -336,23 +336,24 @@ impl ActionRun<'_> {
 
     fn end_warm_run(
         &mut self,
+        slot: &mut WorkerSlot,
         root: &ExecRoot,
-        traces: (&TimeReport, &OutputFiles),
+        times: &TimeReport,
         has_result: bool,
     ) {
         let Some(warm) = &self.warm else { return };
         self.usage.warm_start.get_or_insert_default().saves = warm.saves();
         match has_result && self.result.exit_code == 0 && !self.is_doubtful {
-            true => self.collect_state(root, traces),
+            true => self.collect_state(slot, root, times),
             false => self.new_state = None,
         }
     }
 
     /// After a run that has succeeded.
-    fn collect_state(&mut self, root: &ExecRoot, traces: (&TimeReport, &OutputFiles)) {
+    fn collect_state(&mut self, slot: &mut WorkerSlot, root: &ExecRoot, times: &TimeReport) {
         let Some(warm) = self.warm.as_ref().filter(|warm| warm.may_save) else { return };
         let run_time = self.run_time().unwrap_or_default();
-        match warm.collect(self.context, self.job, root, traces, run_time) {
+        match warm.collect(self.context, self.job, slot, root, times, run_time) {
             Ok(state) => self.new_state = state,
             Err(why) => self.usage.warm_start.get_or_insert_default().not_saved = why.to_string(),
         }

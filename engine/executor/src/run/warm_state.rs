@@ -21,10 +21,12 @@ use crate::{
     },
     outputs::collector::{OutputCollector, OutputLocation},
     run::{
+        bytecode_check::BytecodeCheck,
         context::WorkerContext,
         go_cache::expire_test_results,
         leftover_scan::{LeftoverScan, Leftovers},
-        python_bytecode::{Bytecode, CompilingRun, find_warned_files, warning_settings},
+        python_bytecode::Bytecode,
+        slot::WorkerSlot,
     },
 };
 use action::{
@@ -42,7 +44,7 @@ use proto::{
 };
 use rustix::fs::CWD;
 use sandbox::{KEPT_DIRECTORIES, KEPT_SCRATCH, TimeReport};
-use scheduler::{OutputFiles, WorkerJob};
+use scheduler::WorkerJob;
 use std::{sync::Arc, thread, time::Duration};
 
 /// 1990-01-01. Each save adds a second, so a rewritten file never has the time of its predecessor.
@@ -96,8 +98,7 @@ impl WarmRun {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
         let inputs = context.input_reader().read(action).ok()?;
-        let command = [&action.command_digest.hash()[..], &warning_settings(&inputs)].concat();
-        let command_key = state_key(action, epoch, &command);
+        let command_key = state_key(action, epoch, action.command_digest.hash());
         let shared_key = state_key(action, epoch, &[]);
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
         let own = get_record(action, command_key);
@@ -190,8 +191,9 @@ impl WarmRun {
         &self,
         context: &WorkerContext,
         job: &WorkerJob,
+        slot: &mut WorkerSlot,
         root: &ExecRoot,
-        (times, output): (&TimeReport, &OutputFiles),
+        times: &TimeReport,
         run_time: Duration,
     ) -> Result<Option<CollectedState>, ExecError> {
         let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
@@ -208,13 +210,11 @@ impl WarmRun {
         self.check_times(times)?;
         if !state.new_bytecode.is_empty() {
             let bytecode = Bytecode::new(action, &scratch, &root.directory);
-            let run = CompilingRun {
-                input_time: self.input_time(),
-                changes: root.python_sources.changes(&root.directory),
-                has_placed_inputs: *times != TimeReport::default(),
-                warned_files: find_warned_files(output)?,
-            };
-            state.new_bytecode.iter().for_each(|path| _ = bytecode.bind_to_content(path, &run));
+            let changes = root.python_sources.changes(&root.directory);
+            let files = state.new_bytecode.iter().filter_map(|path| bytecode.parse(path));
+            let files = files.filter(|file| !changes.affect(&file.source)).collect();
+            let mut check = BytecodeCheck { context, job, slot, bytecode: &bytecode };
+            check.bind_confirmed(files, &state.python_libraries)?;
         }
         state.new_go_caches.iter().try_for_each(|path| expire_test_results(&scratch, path))?;
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));

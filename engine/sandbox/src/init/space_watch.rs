@@ -101,7 +101,7 @@ impl<'a> ShortageWatch<'a> {
             allowed: Vec::new(),
             claims,
             report: SpaceReport::default(),
-            times: TimeWatch::new(spec.visible_exec_root(), listener.is_some()),
+            times: TimeWatch::new(listener.is_some()),
         }
     }
 
@@ -274,7 +274,7 @@ mod tests {
             queries: None,
             allowed: Vec::new(),
             report: SpaceReport::default(),
-            times: TimeWatch::new("/".as_ref(), false),
+            times: TimeWatch::new(false),
         };
         let call = Allocation { fd: 0, offset: 0, length: 1 << 20, keeps_size: false };
         assert_eq!(watch.lacked_bytes(0, &call), Some(1 << 20));

@@ -68,11 +68,11 @@ impl CompatAbi {
         }
     }
 
-    /// All forms of link(2), rename(2), symlink(2) and utime(2).
+    /// All forms of utime(2).
     pub(super) const fn file_time_calls(self) -> &'static [i64] {
         match self {
-            Self::I386 => &[9, 303, 38, 302, 353, 83, 304, 30, 271, 299, 320, 412],
-            Self::Arm => &[9, 330, 38, 329, 382, 83, 331, 269, 326, 348, 412],
+            Self::I386 => &[30, 271, 299, 320, 412],
+            Self::Arm => &[269, 326, 348, 412],
         }
     }
 

@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_watched_run_waits_to_move_files_or_set_times() {
+    fn only_a_watched_run_waits_to_set_times() {
         for (watches_times, stopped) in [(false, ALLOW), (true, libc::SECCOMP_RET_USER_NOTIF)] {
             for (abi, utimensat) in [(CompatAbi::I386, 320), (CompatAbi::Arm, 348)] {
                 let mode = SandboxMode { watches_times, ..SandboxMode::default() };
@@ -662,7 +662,7 @@ mod tests {
                 for (arch, number, third, expected) in [
                     (NATIVE, libc::SYS_utimensat, 0, ALLOW),
                     (NATIVE, libc::SYS_utimensat, 1 << 32, stopped),
-                    (NATIVE, libc::SYS_renameat2, 0, stopped),
+                    (NATIVE, libc::SYS_renameat2, 0, ALLOW),
                     (NATIVE, libc::SYS_unlinkat, 0, ALLOW),
                     (abi.audit_arch(), utimensat, 0, stopped),
                 ] {
