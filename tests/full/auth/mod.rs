@@ -6,6 +6,7 @@ mod audit;
 mod build_records;
 mod caller;
 mod certificates;
+mod ci_jobs;
 mod cluster;
 mod identity_provider;
 mod join;

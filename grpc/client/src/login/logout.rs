@@ -6,7 +6,7 @@ use crate::{
         checkout_file,
         ci_job::{CiJob, is_ci},
         saved_login::{
-            CA_FILE_PREFIX, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, job_directory_of_checkout,
+            CA_FILE_PREFIXES, LOGIN_FILE, NODES_DIRECTORY, SavedLogin, job_directory_of_checkout,
             login_directory,
         },
         workspace::find_workspace,
@@ -31,53 +31,83 @@ pub struct LogoutArguments {
     node: Option<String>,
 }
 
-/// The lines in rc files stay, and import nothing. Only its own job removes a CI job's login.
+/// The lines in rc files stay, and import nothing. Only its own job removes a CI job's login, and
+/// no job removes one that was made outside of jobs.
 pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     let top = login_directory()?;
     let _lock = top.exists().then(checkout_file::lock_logins).transpose()?;
-    if SavedLogin::of_job().is_err() {
-        remove_login_unless_of_this_job()?;
+    if let (Err(_), Some(damaged)) = (SavedLogin::of_job(), job_directory_of_checkout()) {
+        remove_directory(&damaged)?;
         return output::print_text("Removed the damaged login of this checkout.\n");
     }
-    let has_file = checkout_file::find().is_some();
-    let chosen = match &arguments.node {
-        Some(node) => SavedLogin::for_node(node)?,
-        None if has_file => match SavedLogin::current()? {
-            Some(login) => Some(login).filter(|login| !login.is_of_other_job()),
-            None => find_job_login()?,
-        },
-        None => find_job_login()?.or_else(|| SavedLogin::of_workspace(&find_workspace()?)),
-    };
-    let is_one = arguments.node.is_some() || has_file;
-    let directory = match &chosen {
-        Some(login) => narrow(login).and_then(|()| login.directory())?,
-        None if is_one || ![LOGIN_FILE, NODES_DIRECTORY].iter().any(|it| top.join(it).exists()) => {
-            return output::print_text("You are not logged in.\n");
+    let chosen = choose_login(arguments)?;
+    let is_all = chosen.is_none() && arguments.node.is_none() && checkout_file::find().is_none();
+    let logins = if is_all { SavedLogin::all() } else { Vec::from_iter(chosen) };
+    let (kept, ended): (Vec<_>, Vec<_>) =
+        logins.into_iter().partition(|login| login.outlasts_jobs && is_ci());
+    let has_files = [LOGIN_FILE, NODES_DIRECTORY].iter().any(|it| top.join(it).exists());
+    let mut names: Vec<&str> = ended.iter().map(|login| &*login.node).collect();
+    for login in &ended {
+        narrow(login)?;
+        remove_directory(&login.directory()?)?;
+    }
+    if is_all && kept.is_empty() && has_files {
+        // This includes the damaged ones.
+        remove_general_login()?;
+        remove_directory(&top.join(NODES_DIRECTORY))?;
+        names = vec!["all nodes"];
+    }
+    top.exists().then(remove_unused_files).transpose()?;
+    let mut text = match names.join(", ") {
+        names if !names.is_empty() => {
+            format!("Logged out of {names}. An invitation stays valid until it is revoked.\n")
         }
-        None => remove_general_login().map(|()| top.join(NODES_DIRECTORY))?,
+        _ if kept.is_empty() => "You are not logged in.\n".to_owned(),
+        _ => String::new(),
     };
-    remove_directory(&directory)?;
-    remove_unused_files()?;
-    output::print_text(&format!(
-        "Logged out of {}. An invitation stays valid until it is revoked.\n",
-        chosen.as_ref().map_or("all nodes", |login| &login.node)
-    ))
+    for SavedLogin { node, .. } in kept {
+        text += &format!("The login to {node} stays: it is not a CI job's, and this is one.\n");
+    }
+    output::print_text(&(text + &remaining_jobs_text()))
 }
 
-/// For a directory without a login's file, such as a checkout after `git clean -x`. An ID alone is
-/// not enough, because it may be that of several jobs.
-fn find_job_login() -> anyhow::Result<Option<SavedLogin>> {
+/// The one login that is meant, if any.
+fn choose_login(arguments: &LogoutArguments) -> anyhow::Result<Option<SavedLogin>> {
     let directory = env::current_dir()?;
-    let is_here = |login: &SavedLogin| login.job.iter().any(|job| job.is_at(&directory));
-    let of_person = SavedLogin::of_job()?.filter(|_| !is_ci());
-    Ok(SavedLogin::of_all_jobs().into_iter().find(is_here).or(of_person))
+    let is_asked = |login: &SavedLogin| arguments.node.iter().all(|node| login.is_for(node));
+    let imported = checkout_file::find().map(|_| SavedLogin::current()).transpose()?;
+    let has_file = imported.is_some();
+    if let Some(login) = imported.flatten().or(SavedLogin::of_job()?).filter(is_asked) {
+        return Ok(Some(login).filter(|login| !login.is_of_other_job()));
+    }
+    // A checkout imports no login after `git clean -x`.
+    let is_here = |job: &CiJob| job.is_at(&directory) && !job.is_other();
+    let mut jobs = SavedLogin::of_all_jobs().into_iter().filter(is_asked);
+    Ok(match (jobs.find(|login| login.job.iter().any(is_here)), &arguments.node) {
+        (None, Some(node)) => SavedLogin::of_user(node)?,
+        (None, None) if !has_file => find_workspace().and_then(|it| SavedLogin::of_workspace(&it)),
+        (of_job, _) => of_job,
+    })
 }
 
-/// Removes this checkout's CI login, unless it is certainly that of the current job. A killed job
-/// may have left it, and not every CI system tells jobs apart.
-pub(super) fn remove_login_unless_of_this_job() -> anyhow::Result<()> {
+/// Names the checkouts whose logins may be this job's too.
+fn remaining_jobs_text() -> String {
+    let jobs = SavedLogin::of_all_jobs().into_iter().filter_map(|login| login.job);
+    let line = |job: CiJob| {
+        let checkout = job.checkout.display();
+        format!("If the login in {checkout} is this job's, run `ringforge logout` there.\n")
+    };
+    jobs.filter(|job| is_ci() && !job.is_other()).map(line).collect()
+}
+
+/// After a failed login, removes the one with which this job would build, unless that is certainly
+/// its own. A killed job may have left it, and not every CI system tells jobs apart.
+pub(super) fn remove_login_of_earlier_job() -> anyhow::Result<()> {
     let job = SavedLogin::of_job().ok().flatten().and_then(|login| login.job);
-    let left = job_directory_of_checkout().filter(|_| !job.is_some_and(|job| job.is_current()));
+    let directory = env::current_dir()?;
+    // This job is refused the login of one whose checkout is around its own.
+    let stays = |job: CiJob| job.is_current() || job.is_other() && !job.is_at(&directory);
+    let left = job_directory_of_checkout().filter(|_| !job.is_some_and(stays));
     left.map_or(Ok(()), |directory| remove_directory(&directory))
 }
 
@@ -100,7 +130,9 @@ pub(super) fn remove_unused_files() -> anyhow::Result<()> {
     let used: Vec<PathBuf> = logins.filter_map(|login| login.ca).collect();
     for file in login_directory()?.read_dir()?.flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
-        let is_ca = name.starts_with(CA_FILE_PREFIX) && name.len() == CA_FILE_PREFIX.len() + 68;
+        let is_ca = CA_FILE_PREFIXES
+            .iter()
+            .any(|it| name.strip_prefix(it).is_some_and(|it| it.len() == 68));
         if is_ca && !used.iter().any(|path| path.ends_with(&name)) {
             fs::remove_file(file.path())?;
         }

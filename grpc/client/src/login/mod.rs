@@ -35,8 +35,9 @@ use crate::{
         ci_job::is_ci,
         credentials::variable,
         failure_text,
+        git_head::repository_of,
         identity::{Identity, pages_url},
-        saved_login::{CA_FILE_PREFIX, SavedLogin, login_directory, short_hash},
+        saved_login::{CA_FILE_PREFIXES, SavedLogin, login_directory, short_hash},
         status_text,
         workspace::{bazel_path, bazel_word, find_workspace},
     },
@@ -126,13 +127,14 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
         Ok((node_client::block_on(fetch_offer(&login, arguments.system))?, login))
     });
     if found.is_err() {
-        is_ci().then(logout::remove_login_unless_of_this_job).transpose()?;
+        is_ci().then(logout::remove_login_of_earlier_job).transpose()?;
         drop(logout::remove_unused_files());
     }
     let (offer, mut login) = found?;
     let scope = choose_scope(arguments, &offer)?;
     let earlier = SavedLogin::of_user(&login.node).ok().flatten();
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
+    login.outlasts_jobs = !is_ci() && !matches!(scope, Scope::Job(_));
     let settings = bazel_settings(&login, &offer, arguments.system)?;
     scope.save(&mut login, &settings, offer.executor_cpu)?;
     if arguments.this_project
@@ -154,7 +156,7 @@ fn choose_scope(arguments: &LoginArguments, offer: &Offer) -> anyhow::Result<Sco
     let has_ci_role = offer.identity.as_ref().is_some_and(|it| it.role.as_deref() == Some("ci"));
     let repository = || {
         let directory = env::current_dir().ok().filter(|_| is_ci())?;
-        directory.ancestors().find(|parent| parent.join(".git").exists()).map(PathBuf::from)
+        repository_of(&directory).map(PathBuf::from)
     };
     Ok(match (&arguments.bazelrc, find_workspace()) {
         (Some(file), _) => Scope::of_file(file)?,
@@ -209,11 +211,15 @@ fn job_warnings(login: &SavedLogin) -> String {
         (None, true) => "All jobs of this Unix user share it. Log in within a checkout to keep \
             them apart.\n"
             .to_owned(),
-        (Some(job), true) if !job.has_id() => format!(
+        (Some(job), true) if job.is_bound_to_commit() => format!(
             "This job has no ID, so the next one in its checkout can use the login, unless Git \
              has another commit there. {set_id}\n"
         ),
-        (Some(job), false) if !job.has_id() => {
+        (Some(job), true) if !job.has_own_id() => format!(
+            "This job has no ID of its own, so the next one in its checkout can use the login. \
+             {set_id}\n"
+        ),
+        (Some(job), false) if !job.has_own_id() => {
             format!("Every build in this checkout uses it until `ringforge logout`. {set_id}\n")
         }
         _ => String::new(),
@@ -264,7 +270,7 @@ fn accept_invitation(text: &str, needs_ca: bool) -> anyhow::Result<SavedLogin> {
     let mut login = SavedLogin { node: invitation.url(), ..SavedLogin::default() };
     if needs_ca && let Trust::PinnedCa(fingerprint) = invitation.trust {
         let ca = node_client::block_on(fetch_ca(&invitation, fingerprint))?;
-        let name = format!("{CA_FILE_PREFIX}{}.pem", base::digest::hex(&fingerprint));
+        let name = format!("{}{}.pem", CA_FILE_PREFIXES[0], base::digest::hex(&fingerprint));
         create_private_directory(&login_directory()?)?;
         rewrite_file(login.ca.insert(login_directory()?.join(name)), &ca.pem())?;
     }

@@ -1,11 +1,15 @@
 //! [`CiJob`]: the owner of a login that belongs to one checkout, so that jobs can share a runner.
 
-use crate::node_client::{bazel_command::BazelServer, credentials::variable};
+use crate::node_client::{
+    bazel_command::BazelServer,
+    credentials::variable,
+    git_head::{commit_of, repository_of},
+};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
+    fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
@@ -54,12 +58,6 @@ pub(crate) struct CiJob {
     commit: Option<String>,
 }
 
-fn commit_of(checkout: &Path) -> Option<String> {
-    let git =
-        Command::new("git").args(["rev-parse", "HEAD"]).current_dir(checkout).output().ok()?;
-    git.status.success().then(|| String::from_utf8_lossy(&git.stdout).trim().to_owned())
-}
-
 fn is_job_variable((name, value): &(String, String)) -> bool {
     JOB_VARIABLES.contains(&&**name)
         && (name != TRACKING_VARIABLE || value.starts_with(TRACKING_PREFIX))
@@ -77,22 +75,36 @@ impl CiJob {
         Self { checkout, variables, commit }
     }
 
-    /// Without one, it can't be told from a later job at the same commit in its checkout.
-    pub(crate) fn has_id(&self) -> bool {
+    fn has_id(&self) -> bool {
         !self.variables.is_empty()
     }
 
-    /// Whether this process has the job's ID. Jenkins gives parallel branches the same.
-    pub(crate) fn is_current(&self) -> bool {
-        self.has_id() && self.variables == job_variables()
+    /// Whether no later job in its checkout has its ID. Those of a GitHub matrix may.
+    pub(crate) fn has_own_id(&self) -> bool {
+        let is_shared = |name: &String| name.starts_with("GITHUB_") || name == "RUNNER_NAME";
+        !self.variables.keys().all(is_shared)
     }
 
-    /// Whether `ringforge logout` in a directory without a login's file means this job.
+    /// Whether it is refused at another commit.
+    pub(crate) fn is_bound_to_commit(&self) -> bool {
+        !self.has_id() && self.commit.is_some()
+    }
+
+    /// Whether this process certainly belongs to it. The parallel branches of a Jenkins build have
+    /// one ID, and each has its workspace.
+    pub(crate) fn is_current(&self) -> bool {
+        let workspace = variable("JENKINS_URL").and(variable("WORKSPACE"));
+        let workspace = workspace.map(|it| fs::canonicalize(&it).unwrap_or_else(|_| it.into()));
+        let is_inside = workspace.is_none_or(|it| self.checkout.starts_with(it));
+        self.has_own_id() && self.variables == job_variables() && is_inside
+    }
+
+    /// Whether `directory` is in its checkout, or in the same Git repository above that.
     pub(crate) fn is_at(&self, directory: &Path) -> bool {
-        let is_own = || self.is_current() || directory.join(".git").exists();
-        !self.is_other()
-            && (directory.starts_with(&self.checkout)
-                || self.checkout.starts_with(directory) && is_own())
+        let repository = repository_of(directory);
+        let is_above = repository.is_some() && self.checkout.starts_with(directory);
+        (is_above || directory.starts_with(&self.checkout))
+            && repository_of(&self.checkout) == repository
     }
 
     /// Whether this process certainly belongs to another.

@@ -29,8 +29,9 @@ pub(crate) const BAZELRC_FILE: &str = "bazelrc";
 pub(crate) const UNDO_FILE: &str = "undo.bazelrc";
 pub(crate) const NODES_DIRECTORY: &str = "nodes";
 const JOBS_DIRECTORY: &str = "jobs";
-/// The files with fetched CAs begin with this. Each CA has its own.
-pub(crate) const CA_FILE_PREFIX: &str = "ca-";
+/// The files with fetched CAs begin with this, and 1.1.0's with the second. Each CA has its own.
+/// A `logout` of 1.1.0 would remove those of jobs if they had its prefix.
+pub(crate) const CA_FILE_PREFIXES: [&str; 2] = ["node-ca-", "ca-"];
 pub(crate) const OTHER_JOB_TEXT: &str =
     "the login in this checkout belongs to another CI job: run `ringforge login`";
 const OTHER_COMMIT_TEXT: &str = "the login in this checkout is for another commit, so it may \
@@ -52,6 +53,9 @@ pub(crate) struct SavedLogin {
     pub bazelrcs: Vec<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<CiJob>,
+    /// Whether it is known to be from outside of CI jobs, which then do not end it.
+    #[serde(default)]
+    pub outlasts_jobs: bool,
 }
 
 pub(crate) fn login_directory() -> anyhow::Result<PathBuf> {
@@ -226,7 +230,7 @@ impl SavedLogin {
         Ok(login.filter(|login| login.is_for(address)))
     }
 
-    fn is_for(&self, address: &str) -> bool {
+    pub(crate) fn is_for(&self, address: &str) -> bool {
         let address = address.trim_end_matches('/');
         [&self.node, self.authority()].iter().any(|own| own.eq_ignore_ascii_case(address))
     }
