@@ -46,7 +46,7 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let NodeArguments { node, tls, .. } = &arguments.node;
     let url = hide_user(&connect_settings(node, tls)?.url);
     let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
-    let saved = SavedLogin::for_node(node)?;
+    let saved = SavedLogin::for_node(node).ok().flatten();
     let is_cache_only = saved.as_ref().is_some_and(|login| {
         login.bazel_file().is_ok_and(|file| has_line(&file, &executor_line(&login.node)))
     });

@@ -39,7 +39,7 @@ fn a_job_has_its_login_in_its_checkout_and_no_other_job_has_it() {
         ("export CI_JOB_ID=1; ringforge status", "token:two", "two two two -"),
         ("cd c; CI_JOB_ID=1 ringforge logout", "not logged in", "two two two -"),
         (
-            "cd container; CI_JOB_ID=1 JENKINS_URL=1 WORKSPACE=~/c ringforge logout",
+            "cd container; CI_JOB_ID=1 JENKINS_URL=1 ringforge logout",
             "not logged in",
             "two two two -",
         ),
@@ -84,6 +84,43 @@ fn a_logout_elsewhere_ends_the_login_of_its_job_and_no_other() {
         ("cd a; ringforge logout $node; cd; mkdir .git; ringforge logout", "not", "- - one -"),
         ("cd b; rm -r .ringforge; ringforge logout $node", "Logged out", "- - - -"),
         ("ringforge login --all-projects <~/two; ringforge logout", "Logged out", "- - - -"),
+    ]);
+}
+
+#[test]
+fn jobs_and_the_owner_of_their_runner_leave_each_others_logins_alone() {
+    check_steps(&[
+        ("cd a; CI_JOB_ID=1 ringforge login <~/two", "token:two", "two two - -"),
+        ("CI= ringforge logout", "/a is of a CI job", "two two - -"),
+        ("CI= ringforge login <~/one", "for every project", "two two one one"),
+        ("! ringforge login <~/two", "would replace", "two two one one"),
+        ("ringforge login <~/one; ringforge logout", "stays", "two two one one"),
+        ("CI= ringforge logout", "/a is of a CI job", "two two - -"),
+        (
+            "cd a; CI_JOB_ID=2 RINGFORGE_TOKEN=$(sed 's,.*/,,' ~/one) ringforge status \
+             --node grpcs://$node --ca ~/ringforge-config/ca.pem",
+            "token:one",
+            "two two - -",
+        ),
+    ]);
+}
+
+#[test]
+fn a_job_of_github_has_its_login_whatever_its_variables_and_layout() {
+    let job = |step: &str| format!("export GITHUB_RUN_ID=1 RUNNER_TEMP=~/container; {step}");
+    check_steps(&[
+        (&job("cd a; ringforge login <~/one"), "token:one", "one one - -"),
+        (&job("cd a; ! ringforge login none"), "invitation", "one one - -"),
+        // The next job of the matrix.
+        (&job("rm container/*"), "", "- - - -"),
+        (&job("cd b; ringforge login <~/two"), "token:two", "- - two -"),
+        (&job("cd /; ringforge logout"), "Logged out", "- - - -"),
+        (
+            &job("mkdir -p w/r/.git; touch w/r/MODULE.bazel; cd w\n\
+                  GITHUB_WORKSPACE=~/w ringforge login <~/two; cd r; ringforge status"),
+            "for this CI job",
+            "- - - -",
+        ),
     ]);
 }
 

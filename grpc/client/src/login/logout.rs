@@ -32,7 +32,7 @@ pub struct LogoutArguments {
 }
 
 /// The lines in rc files stay, and import nothing. Only its own job removes a CI job's login, and
-/// no job removes one that was made outside of jobs.
+/// no job removes one of the runner's owner.
 pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     let top = login_directory()?;
     let _lock = top.exists().then(checkout_file::lock_logins).transpose()?;
@@ -43,8 +43,8 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     let chosen = choose_login(arguments)?;
     let is_all = chosen.is_none() && arguments.node.is_none() && checkout_file::find().is_none();
     let logins = if is_all { SavedLogin::all() } else { Vec::from_iter(chosen) };
-    let (kept, ended): (Vec<_>, Vec<_>) =
-        logins.into_iter().partition(|login| login.outlasts_jobs && is_ci());
+    let stays = |login: &SavedLogin| is_ci() && login.is_from_outside_ci && login.job.is_none();
+    let (kept, ended): (Vec<_>, Vec<_>) = logins.into_iter().partition(stays);
     let has_files = [LOGIN_FILE, NODES_DIRECTORY].iter().any(|it| top.join(it).exists());
     let mut names: Vec<&str> = ended.iter().map(|login| &*login.node).collect();
     for login in &ended {
@@ -68,7 +68,7 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     for SavedLogin { node, .. } in kept {
         text += &format!("The login to {node} stays: it is not a CI job's, and this is one.\n");
     }
-    output::print_text(&(text + &remaining_jobs_text()))
+    output::print_text(&(text + &remaining_jobs_text(is_all)))
 }
 
 /// The one login that is meant, if any.
@@ -90,14 +90,15 @@ fn choose_login(arguments: &LogoutArguments) -> anyhow::Result<Option<SavedLogin
     })
 }
 
-/// Names the checkouts whose logins may be this job's too.
-fn remaining_jobs_text() -> String {
+/// Names the checkouts whose logins may have been meant too.
+fn remaining_jobs_text(is_all: bool) -> String {
     let jobs = SavedLogin::of_all_jobs().into_iter().filter_map(|login| login.job);
+    let whose = if is_ci() { "is this job's" } else { "is of a CI job that has ended" };
     let line = |job: CiJob| {
         let checkout = job.checkout.display();
-        format!("If the login in {checkout} is this job's, run `ringforge logout` there.\n")
+        format!("If the login in {checkout} {whose}, run `ringforge logout` there.\n")
     };
-    jobs.filter(|job| is_ci() && !job.is_other()).map(line).collect()
+    jobs.filter(|job| (is_ci() || is_all) && !job.is_other()).map(line).collect()
 }
 
 /// After a failed login, removes the one with which this job would build, unless that is certainly

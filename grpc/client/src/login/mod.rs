@@ -32,10 +32,9 @@ use crate::{
         self, NodeClient, call_with_timeout,
         capabilities::{Capabilities, UNSETTLED_TEXT},
         checkout_file::lock_logins,
-        ci_job::is_ci,
+        ci_job::{checkout_of_job, is_ci},
         credentials::variable,
         failure_text,
-        git_head::repository_of,
         identity::{Identity, pages_url},
         saved_login::{CA_FILE_PREFIXES, SavedLogin, login_directory, short_hash},
         status_text,
@@ -133,8 +132,10 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     let (offer, mut login) = found?;
     let scope = choose_scope(arguments, &offer)?;
     let earlier = SavedLogin::of_user(&login.node).ok().flatten();
+    let is_shared = !matches!(scope, Scope::Job(_));
+    let is_same = |it: &SavedLogin| is_shared && it.is_from_outside_ci && it.token == login.token;
+    login.is_from_outside_ci = !is_ci() || earlier.iter().any(is_same);
     login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
-    login.outlasts_jobs = !is_ci() && !matches!(scope, Scope::Job(_));
     let settings = bazel_settings(&login, &offer, arguments.system)?;
     scope.save(&mut login, &settings, offer.executor_cpu)?;
     if arguments.this_project
@@ -154,17 +155,14 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
 
 fn choose_scope(arguments: &LoginArguments, offer: &Offer) -> anyhow::Result<Scope> {
     let has_ci_role = offer.identity.as_ref().is_some_and(|it| it.role.as_deref() == Some("ci"));
-    let repository = || {
-        let directory = env::current_dir().ok().filter(|_| is_ci())?;
-        repository_of(&directory).map(PathBuf::from)
-    };
+    let checkout = || checkout_of_job(&env::current_dir().ok().filter(|_| is_ci())?);
     Ok(match (&arguments.bazelrc, find_workspace()) {
         (Some(file), _) => Scope::of_file(file)?,
         _ if arguments.all_projects => Scope::AllProjects,
         (_, Some(root)) if has_ci_role || is_ci() => Scope::Job(root),
         (_, Some(root)) => Scope::Workspace(root),
         (_, None) if arguments.this_project => bail!("run this in a Bazel workspace"),
-        (_, None) => repository().map_or(Scope::AllProjects, Scope::Job),
+        (_, None) => checkout().map_or(Scope::AllProjects, Scope::Job),
     })
 }
 

@@ -95,6 +95,7 @@ impl Scope {
         login.job =
             if let Self::Job(root) = self { Some(CiJob::current(root.clone())) } else { None };
         self.check_conflicts(login)?;
+        self.check_owner(login)?;
         if let Self::Workspace(root) | Self::Job(root) = self {
             create_checkout_directory(root)?;
         }
@@ -137,6 +138,22 @@ impl Scope {
                 add_lines(file, &[import], &others.chain([general_import()?]).collect::<Vec<_>>())
             }
         }
+    }
+
+    /// Refuses a job's login that would give its token to the builds of the runner's owner.
+    fn check_owner(&self, login: &SavedLogin) -> anyhow::Result<()> {
+        let general = SavedLogin::for_all_projects().ok().flatten();
+        let general = general.filter(|_| matches!(self, Self::AllProjects));
+        let mut replaced =
+            SavedLogin::of_user(&login.node).ok().flatten().into_iter().chain(general);
+        ensure!(
+            login.job.is_some()
+                || login.is_from_outside_ci
+                || !replaced.any(|other| other.is_from_outside_ci),
+            "this CI job would replace a login that was made outside of jobs: log in within a \
+             checkout, or run `ringforge logout` outside of a job"
+        );
+        Ok(())
     }
 
     /// Refuses a login after which a project would use another node than the user has chosen.

@@ -8,9 +8,10 @@ use crate::node_client::{
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
-    fs,
+    env, fs,
     path::{Path, PathBuf},
 };
+use uuid::Uuid;
 
 /// Most systems set the first. The others are those of Azure Pipelines, TeamCity and Jenkins.
 const CI_VARIABLES: [&str; 4] = ["CI", "TF_BUILD", "TEAMCITY_VERSION", "JENKINS_URL"];
@@ -38,9 +39,15 @@ const JOB_VARIABLES: [&str; 19] = [
     "PROW_JOB_ID",
     "CIRRUS_TASK_ID",
 ];
-/// Only this one tells the jobs of a GitHub matrix apart. Steps change it to keep Bazel alive.
+/// No other variable tells the jobs of a GitHub matrix apart. Steps change it to keep Bazel alive.
 const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 const TRACKING_PREFIX: &str = "github_";
+/// GitHub empties this directory for each job, so a random ID in this file there is the job's.
+const TEMP_VARIABLE: &str = "RUNNER_TEMP";
+const ID_FILE: &str = "ringforge-job";
+const NO_ID: &str = "none";
+/// The directories in which a job of GitHub, Jenkins or Azure Pipelines has its checkouts.
+const WORKSPACE_VARIABLES: [&str; 3] = ["GITHUB_WORKSPACE", "WORKSPACE", "BUILD_SOURCESDIRECTORY"];
 
 type Variables = BTreeMap<String, String>;
 
@@ -58,18 +65,43 @@ pub(crate) struct CiJob {
     commit: Option<String>,
 }
 
-fn is_job_variable((name, value): &(String, String)) -> bool {
-    JOB_VARIABLES.contains(&&**name)
-        && (name != TRACKING_VARIABLE || value.starts_with(TRACKING_PREFIX))
+/// The repository around a job's `directory`, or else the job's directory with repositories.
+pub(crate) fn checkout_of_job(directory: &Path) -> Option<PathBuf> {
+    let has_repository = |parent: &PathBuf| {
+        parent.read_dir().into_iter().flatten().flatten().any(|it| it.path().join(".git").exists())
+    };
+    let named =
+        WORKSPACE_VARIABLES.into_iter().filter_map(|it| fs::canonicalize(variable(it)?).ok());
+    let mut around = named.filter(|workspace| directory.starts_with(workspace));
+    repository_of(directory).map(PathBuf::from).or_else(|| around.find(has_repository))
+}
+
+fn id_file(read: impl Fn(&str) -> Option<String>) -> Option<PathBuf> {
+    let directory = PathBuf::from(read("GITHUB_RUN_ID").and(read(TEMP_VARIABLE))?);
+    directory.is_dir().then(|| directory.join(ID_FILE))
+}
+
+/// The ID of the job of a process, whose variables `read` returns.
+fn identify(read: impl Fn(&str) -> Option<String>) -> Variables {
+    let pair = |name: &&str| Some(((*name).to_owned(), read(name)?));
+    let mut variables: Variables = JOB_VARIABLES.iter().filter_map(pair).collect();
+    variables.retain(|name, value| name != TRACKING_VARIABLE || value.starts_with(TRACKING_PREFIX));
+    let id =
+        id_file(read).map(|file| fs::read_to_string(file).unwrap_or_else(|_| NO_ID.to_owned()));
+    variables.extend(id.map(|id| (TEMP_VARIABLE.to_owned(), id)));
+    variables
 }
 
 fn job_variables() -> Variables {
-    let read = |name: &&str| Some(((*name).to_owned(), variable(name)?));
-    JOB_VARIABLES.iter().filter_map(read).filter(is_job_variable).collect()
+    identify(variable)
 }
 
 impl CiJob {
     pub(crate) fn current(checkout: PathBuf) -> Self {
+        if let Some(file) = id_file(variable).filter(|file| !file.exists()) {
+            // `login` warns if this leaves the job without an ID of its own.
+            drop(fs::write(file, Uuid::new_v4().to_string()));
+        }
         let variables = job_variables();
         let commit = (is_ci() || !variables.is_empty()).then(|| commit_of(&checkout)).flatten();
         Self { checkout, variables, commit }
@@ -81,8 +113,10 @@ impl CiJob {
 
     /// Whether no later job in its checkout has its ID. Those of a GitHub matrix may.
     pub(crate) fn has_own_id(&self) -> bool {
-        let is_shared = |name: &String| name.starts_with("GITHUB_") || name == "RUNNER_NAME";
-        !self.variables.keys().all(is_shared)
+        let is_shared = |(name, value): (&String, &String)| {
+            name.starts_with("GITHUB_") || name == "RUNNER_NAME" || value == NO_ID
+        };
+        !self.variables.iter().all(is_shared)
     }
 
     /// Whether it is refused at another commit.
@@ -91,12 +125,12 @@ impl CiJob {
     }
 
     /// Whether this process certainly belongs to it. The parallel branches of a Jenkins build have
-    /// one ID, and each has its workspace.
+    /// one ID, so there only the checkout tells.
     pub(crate) fn is_current(&self) -> bool {
-        let workspace = variable("JENKINS_URL").and(variable("WORKSPACE"));
-        let workspace = workspace.map(|it| fs::canonicalize(&it).unwrap_or_else(|_| it.into()));
-        let is_inside = workspace.is_none_or(|it| self.checkout.starts_with(it));
-        self.has_own_id() && self.variables == job_variables() && is_inside
+        let is_here = || env::current_dir().is_ok_and(|directory| self.is_at(&directory));
+        self.has_own_id()
+            && self.variables == job_variables()
+            && (variable("JENKINS_URL").is_none() || is_here())
     }
 
     /// Whether `directory` is in its checkout, or in the same Git repository above that.
@@ -123,8 +157,8 @@ impl CiJob {
     pub(crate) fn is_other_than_bazel_command(&self) -> bool {
         let commands = BazelServer::find().map(|server| server.possible_commands(&self.checkout));
         commands.into_iter().flatten().any(|command| {
-            let all = command.variables.into_iter().filter(|(_, value)| !value.is_empty());
-            self.differs_from(&all.filter(is_job_variable).collect())
+            let all = Variables::from_iter(command.variables);
+            self.differs_from(&identify(|name| all.get(name).filter(|it| !it.is_empty()).cloned()))
         })
     }
 

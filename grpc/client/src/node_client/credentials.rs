@@ -32,7 +32,16 @@ pub(crate) fn connect_settings(
 ) -> anyhow::Result<ConnectSettings> {
     let remedy = "pipe it into `ringforge login` instead";
     ensure!(!Invitation::may_be_in(address), "the node's address is an invitation: {remedy}");
-    let mut settings = match SavedLogin::for_node(address)? {
+    let has_token = flags.token_file.is_some()
+        || variable(TOKEN_VARIABLE).is_some()
+            && variables_apply_to(address)
+            && !address.contains('@');
+    let login = match SavedLogin::for_node(address) {
+        // A login that another job has left does not concern a command with its own token.
+        Err(_) if has_token => None,
+        login => login?,
+    };
+    let mut settings = match login {
         Some(login) => login.connect_settings(),
         None => ConnectSettings {
             url: with_scheme(address),

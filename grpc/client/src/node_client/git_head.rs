@@ -1,13 +1,13 @@
 //! The commit of a checkout, read from its files. A job's container may lack Git, and Git refuses a
 //! checkout of another user.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Command};
 
-pub(crate) fn repository_of(directory: &Path) -> Option<&Path> {
+pub(super) fn repository_of(directory: &Path) -> Option<&Path> {
     directory.ancestors().find(|parent| parent.join(".git").exists())
 }
 
-/// A text that changes with the commit. With reftable, it also does with any other reference.
+/// A text that changes with the commit. With reftable and without Git, any reference changes it.
 pub(super) fn commit_of(checkout: &Path) -> Option<String> {
     let read = |file: &Path| Some(fs::read_to_string(file).ok()?.trim().to_owned());
     let root = repository_of(checkout)?;
@@ -22,9 +22,14 @@ pub(super) fn commit_of(checkout: &Path) -> Option<String> {
         let mut references = lines.lines().filter_map(|line| line.split_once(' '));
         references.find(|(_, other)| *other == name).map(|(commit, _)| commit.to_owned())
     };
+    let of_git = || {
+        let git =
+            Command::new("git").args(["rev-parse", "HEAD"]).current_dir(root).output().ok()?;
+        git.status.success().then(|| String::from_utf8_lossy(&git.stdout).trim().to_owned())
+    };
     let tables = || {
         let list = |directory: &Path| read(&directory.join("reftable/tables.list"));
         Some(list(&own)? + &list(&common)?)
     };
-    read(&common.join(name)).or_else(packed).or_else(tables)
+    read(&common.join(name)).or_else(packed).or_else(of_git).or_else(tables)
 }

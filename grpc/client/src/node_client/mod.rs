@@ -6,7 +6,7 @@ pub mod capabilities;
 pub(crate) mod checkout_file;
 pub(crate) mod ci_job;
 pub(crate) mod credentials;
-pub(crate) mod git_head;
+mod git_head;
 pub(crate) mod identity;
 pub(crate) mod messages;
 pub(crate) mod remedies;

@@ -53,9 +53,9 @@ pub(crate) struct SavedLogin {
     pub bazelrcs: Vec<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub job: Option<CiJob>,
-    /// Whether it is known to be from outside of CI jobs, which then do not end it.
+    /// Whether it is known to have been made outside of CI jobs. Those of 1.1.0 are not.
     #[serde(default)]
-    pub outlasts_jobs: bool,
+    pub is_from_outside_ci: bool,
 }
 
 pub(crate) fn login_directory() -> anyhow::Result<PathBuf> {
@@ -127,7 +127,9 @@ impl SavedLogin {
             return Ok(None);
         }
         let jobs = Self::of_all_jobs();
-        let is_only = jobs.len() == 1 && !is_ci() && Self::all().is_empty();
+        let is_only = matches!(&jobs[..], [only] if only.is_from_outside_ci)
+            && !is_ci()
+            && Self::all().is_empty();
         Ok(jobs.into_iter().find(|login| is_only || login.job.iter().any(CiJob::is_current)))
     }
 
@@ -138,8 +140,9 @@ impl SavedLogin {
 
     /// Fails if an earlier job may have left it in this checkout.
     pub(crate) fn check_job(&self) -> anyhow::Result<()> {
-        ensure!(!self.is_of_other_job(), OTHER_JOB_TEXT);
-        ensure!(!self.job.iter().any(CiJob::has_left_its_commit), OTHER_COMMIT_TEXT);
+        let Some(job) = &self.job else { return Ok(()) };
+        ensure!(!job.is_other(), "{OTHER_JOB_TEXT} in {}", job.checkout.display());
+        ensure!(!job.has_left_its_commit(), OTHER_COMMIT_TEXT);
         Ok(())
     }
 
