@@ -193,3 +193,37 @@ async fn python_keeps_the_bytecode_of_each_level_beside_a_module_with_a_warning(
         assert_eq!(client.stdout(&job(script).inputs(inputs.file("data", data))).await, expected);
     }
 }
+
+#[tokio::test]
+async fn bytecode_to_which_a_run_has_given_a_hash_is_checked_like_any_other() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    for (mode, directory) in [("checked", "."), ("unchecked", "."), ("unchecked", "/tmp")] {
+        let script = format!(
+            "export PYTHONPYCACHEPREFIX=/tmp/pyc; f=$(cat filter); cat m.py >/tmp/m.py; cd {directory}
+            [ $f = error ] || /usr/bin/python3 -m compileall --invalidation-mode {mode}-hash m.py
+            /usr/bin/python3 -W $f -c 'import m'"
+        );
+        for (filter, exit_code) in [("ignore", 0), ("error", 1)] {
+            let inputs = InputTree::new().file("m.py", "1 is 2").file("filter", filter);
+            let result = client.run(&job(&script).inputs(inputs)).await.result.unwrap();
+            assert_eq!(result.exit_code, exit_code, "{mode} in {directory}: {filter}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn another_python_among_the_inputs_starts_without_the_bytecode() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "ls /tmp; PYTHONPYCACHEPREFIX=/tmp/pyc /usr/bin/python3 -S -c 'import m'";
+    for (step, (python, library, expected)) in
+        [("1", "1", ""), ("1", "1", "pyc\n"), ("2", "1", ""), ("2", "2", "")].iter().enumerate()
+    {
+        let inputs = InputTree::new().file("python3.15", *python).file("libpython3.so", *library);
+        let inputs = inputs.file("m.py", "").file("step", step.to_string());
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, *expected, "{step}");
+    }
+}

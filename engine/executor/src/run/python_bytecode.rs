@@ -17,13 +17,19 @@ use rustix::{
 };
 use sandbox::EXEC_ROOT;
 use siphasher::sip::{SipHasher13, SipHasher24};
-use std::{fs::File, io::Read, os::unix::fs::FileExt};
+use std::{
+    fs::File,
+    io::{self, Read},
+    os::unix::fs::FileExt,
+};
 
 /// The magic numbers with which Python 3.7 got hashes, and 3.11 another hash function.
 const FIRST_MAGIC: u16 = 3392;
 const FIRST_SIPHASH_13_MAGIC: u16 = 3450;
 /// The flags of a header with a hash that Python checks.
 const CHECKED_HASH: u32 = 0b11;
+/// No flags, and a time and a size that no source has.
+const OUTDATED_TIME: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255];
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A file below `PYTHONPYCACHEPREFIX` that a run has written for a source in the exec root.
@@ -48,6 +54,26 @@ impl NewBytecode<'_> {
         let installation = parent.rsplit_once('/')?.0;
         (version == self.version).then(|| format!("{installation}/bin/{name}"))
     }
+}
+
+/// The digests of the Pythons among the inputs. Only runs with the same ones share bytecode,
+/// because a patch release keeps the magic number, but may reject a source.
+pub(super) fn interpreter_digests(inputs: &Tree) -> Vec<u8> {
+    let is_version = |rest: &str| rest.chars().all(|it| matches!(it, '0'..='9' | '.' | 't'));
+    let is_python = |name: &str| {
+        name.starts_with("libpython") || name.strip_prefix("python").is_some_and(is_version)
+    };
+    let (mut directories, mut hashes) = (vec![inputs], Vec::new());
+    while let Some(tree) = directories.pop() {
+        for entry in &tree.entries {
+            match &entry.node {
+                Node::Directory(child) => directories.push(child),
+                Node::File(file) if is_python(&entry.name) => hashes.extend(file.digest.hash()),
+                _ => {}
+            }
+        }
+    }
+    hashes
 }
 
 /// The directories of a run, while none of its processes is alive.
@@ -77,6 +103,18 @@ impl<'a> Bytecode<'a> {
         let (version, level) = tag.split_once(".opt-").unwrap_or((tag, "0"));
         let level = version.parse::<u16>().and(level.parse()).ok()?;
         Some(NewBytecode { path, prefix, source: format!("{module}.py"), version, level })
+    }
+
+    /// Makes a new file outdated if the run itself has given it a hash, as `compileall` may.
+    pub(super) fn unbind(&self, path: &str) -> io::Result<()> {
+        if !path.contains(".cpython-") {
+            return Ok(());
+        }
+        let Some((file, code)) = read(self.scratch, path, OFlags::RDWR) else {
+            return Ok(rustix::fs::unlinkat(self.scratch, path, AtFlags::empty())?);
+        };
+        let has_hash = header(&code).is_some_and(|[_, flags, ..]| flags != 0);
+        if has_hash { file.write_all_at(&OUTDATED_TIME, 4) } else { Ok(()) }
     }
 
     /// The source, the bytecode and the source's hash, if that bytecode has a time.

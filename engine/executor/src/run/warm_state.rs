@@ -25,7 +25,7 @@ use crate::{
         context::WorkerContext,
         go_cache::expire_test_results,
         leftover_scan::{LeftoverScan, Leftovers},
-        python_bytecode::Bytecode,
+        python_bytecode::{Bytecode, interpreter_digests},
         slot::WorkerSlot,
     },
 };
@@ -98,7 +98,8 @@ impl WarmRun {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
         let inputs = context.input_reader().read(action).ok()?;
-        let command_key = state_key(action, epoch, action.command_digest.hash());
+        let command = [&action.command_digest.hash()[..], &interpreter_digests(&inputs)].concat();
+        let command_key = state_key(action, epoch, &command);
         let shared_key = state_key(action, epoch, &[]);
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
         let own = get_record(action, command_key);
@@ -210,6 +211,7 @@ impl WarmRun {
         self.check_times(times)?;
         if !state.new_bytecode.is_empty() {
             let bytecode = Bytecode::new(action, &scratch, &root.directory);
+            state.new_bytecode.iter().try_for_each(|path| bytecode.unbind(path))?;
             let changes = root.python_sources.changes(&root.directory);
             let files = state.new_bytecode.iter().filter_map(|path| bytecode.parse(path));
             let files = files.filter(|file| !changes.affect(&file.source)).collect();
