@@ -201,7 +201,8 @@ async fn bytecode_to_which_a_run_has_given_a_hash_is_checked_like_any_other() {
     let client = node.client().await;
     for (mode, directory) in [("checked", "."), ("unchecked", "."), ("unchecked", "/tmp")] {
         let script = format!(
-            "export PYTHONPYCACHEPREFIX=/tmp/pyc; f=$(cat filter); cat m.py >/tmp/m.py; cd {directory}
+            "export PYTHONPYCACHEPREFIX=/tmp/pyc; f=$(cat filter)
+            cat m.py >/tmp/m.py; cd {directory}
             [ $f = error ] || /usr/bin/python3 -m compileall --invalidation-mode {mode}-hash m.py
             /usr/bin/python3 -W $f -c 'import m'"
         );
