@@ -106,6 +106,40 @@ fn jobs_and_the_owner_of_their_runner_leave_each_others_logins_alone() {
 }
 
 #[test]
+fn a_command_with_its_own_token_keeps_the_tls_of_the_login_or_fails() {
+    let status = "RINGFORGE_TOKEN=$(sed 's,.*/,,' ~/one) ringforge status --node $node";
+    check_steps(&[
+        ("cd a; CI_JOB_ID=1 ringforge login <~/two", "token:two", "two two - -"),
+        (&format!("cd a; CI_JOB_ID=2 {status}"), "token:one", "two two - -"),
+        ("echo >$(echo .config/ringforge/jobs/*/login.json)", "", "- - - -"),
+        (&format!("cd a; ! {status}"), "damaged", "- - - -"),
+        ("cd a; ringforge logout; cd; CI= ringforge login <~/two", "", "two two two two"),
+        ("echo >$(echo .config/ringforge/nodes/*/login.json)", "", "- - - -"),
+        (&format!("! {status}"), "damaged", "- - - -"),
+    ]);
+}
+
+#[test]
+fn with_reftable_only_a_new_commit_ends_the_login_of_a_job_without_an_id() {
+    // Debian 12's Git has no reftable, so a script answers for it.
+    let job = |step: &str| format!("export PATH=~/git:$PATH; cd b; {step}");
+    check_steps(&[
+        (
+            &job("mkdir ~/git .git/reftable; echo 'ref: refs/heads/.invalid' >.git/HEAD\n\
+                  printf '#!/bin/sh\\ncat ~/commit' >~/git/git; chmod +x ~/git/git\n\
+                  echo 1 | tee ~/commit >.git/reftable/tables.list; ringforge login <~/one"),
+            "token:one",
+            "- - one -",
+        ),
+        (&job("echo 2 >>.git/reftable/tables.list"), "", "- - one -"),
+        (&job("echo 2 >~/commit"), "", "- - - -"),
+        // If Git refuses the checkout, any new reference counts.
+        (&job("rm ~/commit; ringforge login <~/one"), "token:one", "- - one -"),
+        (&job("echo 3 >>.git/reftable/tables.list"), "", "- - - -"),
+    ]);
+}
+
+#[test]
 fn a_job_of_github_has_its_login_whatever_its_variables_and_layout() {
     let job = |step: &str| format!("export GITHUB_RUN_ID=1 RUNNER_TEMP=~/container; {step}");
     check_steps(&[

@@ -58,7 +58,11 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
         names = vec!["all nodes"];
     }
     top.exists().then(remove_unused_files).transpose()?;
-    let mut text = match names.join(", ") {
+    output::print_text(&(summary(&names, &kept) + &remaining_jobs_text(is_all)))
+}
+
+fn summary(ended_nodes: &[&str], kept: &[SavedLogin]) -> String {
+    let mut text = match ended_nodes.join(", ") {
         names if !names.is_empty() => {
             format!("Logged out of {names}. An invitation stays valid until it is revoked.\n")
         }
@@ -68,7 +72,7 @@ pub(crate) fn log_out(arguments: &LogoutArguments) -> anyhow::Result<()> {
     for SavedLogin { node, .. } in kept {
         text += &format!("The login to {node} stays: it is not a CI job's, and this is one.\n");
     }
-    output::print_text(&(text + &remaining_jobs_text(is_all)))
+    text
 }
 
 /// The one login that is meant, if any.

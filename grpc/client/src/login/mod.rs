@@ -131,11 +131,6 @@ pub(crate) fn log_in(arguments: &LoginArguments) -> anyhow::Result<()> {
     }
     let (offer, mut login) = found?;
     let scope = choose_scope(arguments, &offer)?;
-    let earlier = SavedLogin::of_user(&login.node).ok().flatten();
-    let is_shared = !matches!(scope, Scope::Job(_));
-    let is_same = |it: &SavedLogin| is_shared && it.is_from_outside_ci && it.token == login.token;
-    login.is_from_outside_ci = !is_ci() || earlier.iter().any(is_same);
-    login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
     let settings = bazel_settings(&login, &offer, arguments.system)?;
     scope.save(&mut login, &settings, offer.executor_cpu)?;
     if arguments.this_project

@@ -12,7 +12,7 @@ use crate::{
     },
     node_client::{
         checkout_file::{self, NESTING_MAX, SHARED_NAME},
-        ci_job::CiJob,
+        ci_job::{CiJob, is_ci},
         saved_login::{
             BAZELRC_FILE, LOGIN_FILE, SavedLogin, UNDO_FILE, login_directory, short_hash,
         },
@@ -95,7 +95,7 @@ impl Scope {
         login.job =
             if let Self::Job(root) = self { Some(CiJob::current(root.clone())) } else { None };
         self.check_conflicts(login)?;
-        self.check_owner(login)?;
+        self.succeed_earlier_login(login)?;
         if let Self::Workspace(root) | Self::Job(root) = self {
             create_checkout_directory(root)?;
         }
@@ -140,16 +140,19 @@ impl Scope {
         }
     }
 
-    /// Refuses a job's login that would give its token to the builds of the runner's owner.
-    fn check_owner(&self, login: &SavedLogin) -> anyhow::Result<()> {
+    /// Takes over the files and the owner of the earlier login to this node. Refuses a job's login
+    /// that would give its token to the builds of the runner's owner.
+    fn succeed_earlier_login(&self, login: &mut SavedLogin) -> anyhow::Result<()> {
+        let earlier = SavedLogin::of_user(&login.node).ok().flatten();
         let general = SavedLogin::for_all_projects().ok().flatten();
         let general = general.filter(|_| matches!(self, Self::AllProjects));
-        let mut replaced =
-            SavedLogin::of_user(&login.node).ok().flatten().into_iter().chain(general);
+        let is_owners = |other: &SavedLogin| login.job.is_none() && other.is_from_outside_ci;
+        let replaces_owners = earlier.iter().chain(&general).any(is_owners);
+        let repeats_owners = earlier.iter().any(|it| is_owners(it) && it.token == login.token);
+        login.is_from_outside_ci = !is_ci() || repeats_owners;
+        login.bazelrcs = earlier.map(|earlier| earlier.bazelrcs).unwrap_or_default();
         ensure!(
-            login.job.is_some()
-                || login.is_from_outside_ci
-                || !replaced.any(|other| other.is_from_outside_ci),
+            login.is_from_outside_ci || !replaces_owners,
             "this CI job would replace a login that was made outside of jobs: log in within a \
              checkout, or run `ringforge logout` outside of a job"
         );

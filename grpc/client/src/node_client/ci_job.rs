@@ -119,9 +119,12 @@ impl CiJob {
         !self.variables.iter().all(is_shared)
     }
 
-    /// Whether it is refused at another commit.
+    /// Whether this process is refused at another commit, because no ID shows that the job itself
+    /// has changed it.
     pub(crate) fn is_bound_to_commit(&self) -> bool {
-        !self.has_id() && self.commit.is_some()
+        let is_set = |name: &String| name == TRACKING_VARIABLE || variable(name).is_some();
+        let is_identified = self.has_id() && self.variables.keys().all(is_set);
+        !is_identified && self.commit.is_some()
     }
 
     /// Whether this process certainly belongs to it. The parallel branches of a Jenkins build have
@@ -146,11 +149,8 @@ impl CiJob {
         self.differs_from(&job_variables())
     }
 
-    /// Whether the checkout has another commit, and no ID shows that the job itself has changed it.
     pub(crate) fn has_left_its_commit(&self) -> bool {
-        let is_set = |name: &String| name == TRACKING_VARIABLE || variable(name).is_some();
-        let is_identified = self.has_id() && self.variables.keys().all(is_set);
-        !is_identified && self.commit.is_some() && self.commit != commit_of(&self.checkout)
+        self.is_bound_to_commit() && self.commit != commit_of(&self.checkout)
     }
 
     /// Whether a Bazel command that this credential helper may serve belongs to another.

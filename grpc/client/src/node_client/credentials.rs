@@ -13,6 +13,7 @@ use protocol::{connection::ConnectSettings, invitation::Invitation};
 use std::path::{Path, PathBuf};
 
 const LOCAL_NODE: &str = "127.0.0.1:8980";
+const INVITATION_ADVICE: &str = "pipe it into `ringforge login` instead";
 
 /// `None` if it is empty too, as CI systems set a secret that a job may not read.
 pub(crate) fn variable(name: &str) -> Option<String> {
@@ -30,19 +31,18 @@ pub(crate) fn connect_settings(
     address: &str,
     flags: &ClientTlsArguments,
 ) -> anyhow::Result<ConnectSettings> {
-    let remedy = "pipe it into `ringforge login` instead";
-    ensure!(!Invitation::may_be_in(address), "the node's address is an invitation: {remedy}");
-    let has_token = flags.token_file.is_some()
-        || variable(TOKEN_VARIABLE).is_some()
-            && variables_apply_to(address)
-            && !address.contains('@');
-    let login = match SavedLogin::for_node(address) {
-        // A login that another job has left does not concern a command with its own token.
-        Err(_) if has_token => None,
-        login => login?,
-    };
-    let mut settings = match login {
-        Some(login) => login.connect_settings(),
+    ensure!(
+        !Invitation::may_be_in(address),
+        "the node's address is an invitation: {INVITATION_ADVICE}"
+    );
+    let token = own_token(address, flags)?;
+    let mut settings = match SavedLogin::stored_for(address)? {
+        Some(login) => match login.check_job() {
+            Ok(()) => login.connect_settings(),
+            Err(error) if token.is_none() => return Err(error),
+            // Another job's login still has the node's scheme and CA, but lends no credentials.
+            Err(_) => ConnectSettings { certificate: None, key: None, ..login.connect_settings() },
+        },
         None => ConnectSettings {
             url: with_scheme(address),
             ca: None,
@@ -55,20 +55,30 @@ pub(crate) fn connect_settings(
     if variables_apply_to(address) {
         let ca = variable(CA_VARIABLE).filter(|_| settings.url.starts_with("grpcs://"));
         settings.ca = ca.map(PathBuf::from).or(settings.ca);
-        if let Some(token) = variable(TOKEN_VARIABLE).filter(|_| !address.contains('@')) {
-            ensure!(!Invitation::may_be_in(&token), "{TOKEN_VARIABLE} is an invitation: {remedy}");
-            settings.headers = vec![bearer_header(&token)];
-        }
     }
     settings.ca = flags.ca.clone().or(settings.ca);
     if flags.cert.is_some() {
         settings.certificate.clone_from(&flags.cert);
         settings.key.clone_from(&flags.key);
     }
-    if let Some(file) = &flags.token_file {
-        settings.headers = vec![bearer_header(&read_token(file)?)];
+    if let Some(token) = token {
+        settings.headers = vec![bearer_header(&token)];
     }
     Ok(settings)
+}
+
+/// The token that the command has without a login.
+fn own_token(address: &str, flags: &ClientTlsArguments) -> anyhow::Result<Option<String>> {
+    if let Some(file) = &flags.token_file {
+        return read_token(file).map(Some);
+    }
+    let applies = variables_apply_to(address) && !address.contains('@');
+    let token = variable(TOKEN_VARIABLE).filter(|_| applies);
+    ensure!(
+        !token.as_deref().is_some_and(Invitation::may_be_in),
+        "{TOKEN_VARIABLE} is an invitation: {INVITATION_ADVICE}"
+    );
+    Ok(token)
 }
 
 /// Refuses to send credentials without TLS if the user has named a CA, but not the scheme.

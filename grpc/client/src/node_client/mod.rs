@@ -65,7 +65,7 @@ pub struct NodeArguments {
 impl NodeArguments {
     /// `--instance`, or that of the login, whose node serves no empty one.
     pub fn instance_name(&self) -> String {
-        let login = SavedLogin::for_node(&self.node).ok().flatten();
+        let login = SavedLogin::stored_for(&self.node).ok().flatten();
         let login = login.filter(|_| self.instance.is_empty());
         login.map_or_else(|| self.instance.clone(), |login| login.instance)
     }

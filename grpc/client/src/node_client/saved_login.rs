@@ -216,11 +216,17 @@ impl SavedLogin {
 
     /// The login, if it is for this address. No other server may get its token.
     pub(crate) fn for_node(address: &str) -> anyhow::Result<Option<Self>> {
-        let Some(login) = Self::of_job()?.filter(|login| login.is_for(address)) else {
-            return Self::of_user(address);
-        };
-        login.check_job()?;
-        Ok(Some(login))
+        let login = Self::stored_for(address)?;
+        login.iter().try_for_each(Self::check_job)?;
+        Ok(login)
+    }
+
+    /// The same, even if another job has left it. Only [`Self::check_job`] permits its token.
+    pub(crate) fn stored_for(address: &str) -> anyhow::Result<Option<Self>> {
+        match Self::of_job()?.filter(|login| login.is_for(address)) {
+            None => Self::of_user(address),
+            of_job => Ok(of_job),
+        }
     }
 
     /// The same without the logins of CI jobs.
