@@ -35,14 +35,12 @@ impl PythonSources {
             let stamp = stamp(root, &path);
             self.stamps.insert(path, stamp);
         };
-        let mut directories = vec![(ROOT.to_owned(), inputs)];
-        while let Some((parent, tree)) = directories.pop() {
+        for (parent, tree) in inputs.directories(ROOT) {
             for entry in &tree.entries {
-                let path = || format!("{parent}/{}", entry.name);
-                match &entry.node {
-                    Node::Directory(child) => directories.push((path(), child)),
-                    Node::File(_) if !entry.name.ends_with(".py") => {}
-                    Node::File(_) | Node::Symlink(_) => add(path()),
+                if matches!(entry.node, Node::Symlink(_))
+                    || matches!(entry.node, Node::File(_)) && entry.name.ends_with(".py")
+                {
+                    add(format!("{parent}/{}", entry.name));
                 }
             }
             add(parent);
@@ -77,16 +75,12 @@ impl PythonSources {
 impl SourceChanges<'_> {
     /// `source` is relative to the root, and names a regular file.
     pub(crate) fn affect(&self, source: &str) -> bool {
-        if self.is_input(source) {
-            return with_ancestors(&format!("{ROOT}/{source}")).any(|it| self.changed.contains(it));
+        let path = format!("{ROOT}/{source}");
+        if self.before.stamps.contains_key(&path) {
+            return with_ancestors(&path).any(|it| self.changed.contains(it));
         }
         // A symlink is on its path, and may lead through any entry.
         !self.changed.is_empty()
-    }
-
-    /// Whether the inputs have it at this very path, without a symlink.
-    fn is_input(&self, source: &str) -> bool {
-        self.before.stamps.contains_key(&format!("{ROOT}/{source}"))
     }
 }
 

@@ -121,6 +121,17 @@ impl Tree {
         self.entries.iter().filter_map(|entry| Some((&*entry.name, entry.node.directory()?)))
     }
 
+    /// This tree and all below it, each with a path that begins with `root`.
+    pub(crate) fn directories(&self, root: &str) -> impl Iterator<Item = (String, &Self)> {
+        let mut pending = vec![(root.to_owned(), self)];
+        std::iter::from_fn(move || {
+            let (path, tree) = pending.pop()?;
+            let children = tree.subdirectories();
+            pending.extend(children.map(|(name, child)| (format!("{path}/{name}"), &**child)));
+            Some((path, tree))
+        })
+    }
+
     pub(crate) fn position(&self, name: &[u8]) -> Option<usize> {
         self.entries.binary_search_by(|entry| entry.name.as_bytes().cmp(name)).ok()
     }

@@ -63,17 +63,12 @@ pub(super) fn interpreter_digests(inputs: &Tree) -> Vec<u8> {
     let is_python = |name: &str| {
         name.starts_with("libpython") || name.strip_prefix("python").is_some_and(is_version)
     };
-    let (mut directories, mut hashes) = (vec![inputs], Vec::new());
-    while let Some(tree) = directories.pop() {
-        for entry in &tree.entries {
-            match &entry.node {
-                Node::Directory(child) => directories.push(child),
-                Node::File(file) if is_python(&entry.name) => hashes.extend(file.digest.hash()),
-                _ => {}
-            }
-        }
-    }
-    hashes
+    let entries = inputs.directories("").flat_map(|(_, tree)| &tree.entries);
+    let hashes = entries.filter_map(|entry| match &entry.node {
+        Node::File(file) if is_python(&entry.name) => Some(file.digest.hash()),
+        _ => None,
+    });
+    hashes.flatten().copied().collect()
 }
 
 /// The directories of a run, while none of its processes is alive.
@@ -97,12 +92,18 @@ impl<'a> Bytecode<'a> {
     /// `path` is that of a `.pyc` file in `scratch`. `None` for those of pytest and other import
     /// hooks, which have longer tags and must keep their times.
     pub(super) fn parse<'b>(&self, path: &'b str) -> Option<NewBytecode<'b>> {
-        // Below the prefix, Python repeats the absolute path of the source's directory.
-        let (prefix, rest) = path.split_once(&format!("{}/", self.exec_root_path))?;
-        let (module, tag) = rest.strip_suffix(".pyc")?.rsplit_once(".cpython-")?;
+        let (prefix, source, tag) = self.split(path)?;
         let (version, level) = tag.split_once(".opt-").unwrap_or((tag, "0"));
         let level = version.parse::<u16>().and(level.parse()).ok()?;
-        Some(NewBytecode { path, prefix, source: format!("{module}.py"), version, level })
+        Some(NewBytecode { path, prefix, source, version, level })
+    }
+
+    /// The prefix, the source and the tag in the path of a `.pyc` file. Below the prefix, Python
+    /// repeats the absolute path of the source's directory.
+    fn split<'b>(&self, path: &'b str) -> Option<(&'b str, String, &'b str)> {
+        let (prefix, rest) = path.split_once(&format!("{}/", self.exec_root_path))?;
+        let (module, tag) = rest.strip_suffix(".pyc")?.rsplit_once(".cpython-")?;
+        Some((prefix, format!("{module}.py"), tag))
     }
 
     /// Makes a new file outdated if the run itself has given it a hash, as `compileall` may.
@@ -137,18 +138,15 @@ impl<'a> Bytecode<'a> {
     /// Removes the staged files that have the hash of another source than the input. Returns the
     /// sources of those with the right hash.
     pub(super) fn remove_outdated(&self, state: &Tree) -> Result<Vec<String>, ExecError> {
-        let (mut directories, mut sources) = (vec![(String::new(), state)], Vec::new());
-        while let Some((parent, tree)) = directories.pop() {
-            for entry in &tree.entries {
-                let path = || format!("{parent}{}", entry.name);
-                match &entry.node {
-                    Node::Directory(child) => directories.push((path() + "/", child)),
-                    Node::File(_) if entry.name.ends_with(".pyc") => match self.check(&path()) {
-                        Some((source, true)) => sources.push(source),
-                        Some(_) => rustix::fs::unlinkat(self.scratch, path(), AtFlags::empty())?,
-                        None => {}
-                    },
-                    _ => {}
+        let mut sources = Vec::new();
+        for (parent, tree) in state.directories(".") {
+            let files = tree.entries.iter().filter(|entry| matches!(entry.node, Node::File(_)));
+            for entry in files.filter(|entry| entry.name.ends_with(".pyc")) {
+                let path = format!("{parent}/{}", entry.name);
+                match self.check(&path) {
+                    Some((source, true)) => sources.push(source),
+                    Some(_) => rustix::fs::unlinkat(self.scratch, path, AtFlags::empty())?,
+                    None => {}
                 }
             }
         }
@@ -157,8 +155,7 @@ impl<'a> Bytecode<'a> {
 
     /// The source of bytecode with a hash, and whether it has that hash.
     fn check(&self, path: &str) -> Option<(String, bool)> {
-        let rest = path.split_once(&format!("{}/", self.exec_root_path))?.1;
-        let source_path = format!("{}.py", rest.rsplit_once(".cpython-")?.0);
+        let (_, source_path, _) = self.split(path)?;
         let code = read(self.scratch, path, OFlags::RDONLY)?.1;
         let [magic, _, low, high] = header(&code).filter(|[_, flags, ..]| *flags != 0)?;
         let source = read(self.exec_root, &source_path, OFlags::RDONLY);
