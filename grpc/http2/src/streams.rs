@@ -32,6 +32,12 @@ impl Stream {
     pub(crate) const fn is_answered(&self) -> bool {
         matches!(self.receiving, Receiving::Answered { .. })
     }
+
+    /// Whether the client has used up its window. Only then does a stream get a frame after its
+    /// reply: otherwise the request may have ended too, and nginx would fail the next one for it.
+    pub(crate) const fn is_stalled(&self) -> bool {
+        self.window <= 0
+    }
 }
 
 /// Where the body of a request goes.
@@ -43,7 +49,7 @@ pub(crate) enum Receiving {
     Ignored,
     /// The reply has ended, and the rest of the request is dropped.
     Answered {
-        /// The stream is reset if the client sends more.
+        /// After these, the stream gets a reset instead of more window.
         bytes_left: usize,
         /// Set by a periodic check. The next one resets the stream.
         is_overdue: bool,

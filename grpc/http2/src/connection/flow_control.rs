@@ -105,7 +105,11 @@ impl<T: Socket, S: Service> Connection<T, S> {
             (*growth, streams.growth) = (next, others + next);
         }
         if open.credit >= (config.stream_window as usize + open.growth.unwrap_or(0)) / 4 {
-            announce(&mut self.wire.borrow_mut(), stream, &mut open.credit, &mut open.window);
+            let mut wire = self.wire.borrow_mut();
+            let has_reply = open.is_answered() || wire.ended.contains(&stream);
+            if !has_reply || open.is_stalled() {
+                announce(&mut wire, stream, &mut open.credit, &mut open.window);
+            }
         }
     }
 

@@ -317,9 +317,9 @@ impl<T: Socket, S: Service> Connection<T, S> {
                 }
             }
             Receiving::Answered { bytes_left, .. } => {
-                match bytes_left.checked_sub(length) {
-                    Some(left) => *bytes_left = left,
-                    None => self.stop_answered_request(stream),
+                *bytes_left = bytes_left.saturating_sub(length);
+                if *bytes_left == 0 && open.is_stalled() {
+                    self.stop_answered_request(stream);
                 }
                 self.credit(stream, length);
             }

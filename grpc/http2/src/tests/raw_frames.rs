@@ -202,6 +202,30 @@ async fn long_headers_are_answered_and_clients_that_cancel_all_are_not() {
 }
 
 #[tokio::test(flavor = "current_thread")]
+async fn after_its_reply_only_a_stalled_request_gets_a_frame() {
+    let wide = Config { stream_window: 5_000_000, connection_window: 8 << 20, ..config() };
+    let wide = Config { stream_window_max: wide.stream_window, ..wide };
+    for (config, frames, last_flags, expected) in [
+        (config(), 3, END_STREAM, &[][..]),
+        (config(), 4, 0, &[WINDOW_UPDATE]),
+        (wide.clone(), 199, END_STREAM, &[]),
+        (wide, 200, 0, &[RST_STREAM]),
+    ] {
+        let mut sent = vec![frame(HEADERS, END_HEADERS, 1, &request_block("/refuse"))];
+        sent.extend((1..frames).map(|_| frame(DATA, 0, 1, &[0; 25_000])));
+        sent.push(frame(DATA, last_flags, 1, &[0; 25_000]));
+        for cut in [1000, usize::MAX] {
+            let (seen, ended) = exchange_with(config.clone(), &sent, cut).await;
+            ended.unwrap();
+            let own = seen.iter().filter(|frame| frame.stream == 1);
+            let late = own.skip_while(|frame| frame.flags & END_STREAM == 0).skip(1);
+            let late: Vec<_> = late.map(|frame| frame.kind).collect();
+            assert_eq!(late, expected, "{frames} frames in pieces of {cut}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "current_thread")]
 async fn streams_that_the_client_makes_fail_are_counted() {
     let failed = (0..201).map(|at| {
         let stream = 2 * at + 1;
