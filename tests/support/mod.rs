@@ -46,7 +46,7 @@ pub mod seccomp;
 mod skipping;
 pub mod watchdog;
 
-pub use node::{NODE_PORT, Node, command, status_and_output};
+pub use node::{NODE_PORT, Node, TOOLCHAIN_LINKS, command, status_and_output};
 pub use process_share::{free_address, free_port};
 pub use skipping::{is_root, skip};
 

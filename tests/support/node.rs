@@ -21,6 +21,9 @@ use tempfile::TempDir;
 
 /// The port of a node on a host of a [`crate::network::Network`].
 pub const NODE_PORT: u16 = 8980;
+/// The product's default, for tests of real tools. Other nodes skip that search of `/usr`, which
+/// costs a quarter of a CPU second at each start.
+pub const TOOLCHAIN_LINKS: (&str, &str) = ("SANDBOX__TOOLCHAIN_LINKS", "true");
 /// How long a node may take to exit after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -337,6 +340,7 @@ fn add_serve_arguments(
     command.arg("--data").arg(directory).stdin(Stdio::null());
     // The file system of a test may be small.
     command.env("RINGFORGE__STORE__FREE_BYTES_MIN", "0");
+    command.env(format!("RINGFORGE__{}", TOOLCHAIN_LINKS.0), "false");
     if !listen.ip().is_loopback() {
         // Only the test reaches its network. The test's own settings come later and may override.
         command.env("RINGFORGE__AUTH__MODE", "none");

@@ -4,7 +4,7 @@ use crate::bazel_sandbox::commands::OrdinaryCommand;
 use prost::Message;
 use proto::reapi::{ActionResult, Directory, Tree};
 use ringforge_tests::{
-    Node,
+    Node, TOOLCHAIN_LINKS,
     action::{InputTree, Job},
     binary,
     client::{Client, digest},
@@ -65,7 +65,7 @@ impl Machine {
         command.arg(&workspace).arg(binary());
         let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
         let store = directory.path().join("store");
-        let node = Node::start_with_command(command, &store, address, &[]);
+        let node = Node::start_with_command(command, &store, address, &[TOOLCHAIN_LINKS]);
         let client = node.client().await;
         Self { node, client, directory }
     }

@@ -14,7 +14,7 @@ mod single_sign_on;
 mod team;
 
 use ringforge_tests::{
-    Node,
+    Node, TOOLCHAIN_LINKS,
     build_tools::{kill_daemons, run_to_exit},
     cache_servers::installed_program,
     client::digest,
@@ -69,7 +69,7 @@ impl Fixture {
         let (http_port, metrics_port) = (free_port(), free_port());
         let addresses = [http_port, metrics_port].map(|port| format!("127.0.0.1:{port}"));
         let settings = [("HTTP__LISTEN", &*addresses[0]), ("METRICS__LISTEN", &*addresses[1])];
-        let settings = [&settings, more].concat();
+        let settings = [&settings, &[TOOLCHAIN_LINKS][..], more].concat();
         let node = Node::start_with(&directory.path().join("store"), &settings);
         fs::create_dir(directory.path().join("build")).unwrap();
         Self { node, http_port, metrics_port, directory }

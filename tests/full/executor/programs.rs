@@ -2,7 +2,7 @@
 //! in /etc, a home. They work in an action as they do outside of it.
 
 use proto::reapi::{Platform, platform::Property};
-use ringforge_tests::{action::Job, connected_node::own_node, require_root, skip};
+use ringforge_tests::{TOOLCHAIN_LINKS, action::Job, connected_node::own_node, require_root, skip};
 use std::process::Command;
 
 /// What a program needs to be tested, a script that uses it, and what the script prints. `sh` runs
@@ -110,7 +110,7 @@ fn works_outside(command: &str) -> bool {
 #[tokio::test]
 async fn programs_work_as_outside_of_the_sandbox() {
     require_root!();
-    let node = own_node(&[]).await;
+    let node = own_node(&[TOOLCHAIN_LINKS]).await;
     for case in CASES.iter().filter(|case| works_outside(case.needs)) {
         let script = format!("({}) 2>&1 | sed 's/process [0-9]*/process N/'", case.script);
         let printed = node.stdout(&Job::shell(&script)).await;
@@ -126,7 +126,7 @@ async fn the_hosts_authorities_are_trusted_with_and_without_network() {
         return skip("python3 is not installed");
     };
     let outside = String::from_utf8(outside.stdout).unwrap();
-    let node = own_node(&[("SANDBOX__NETWORK_ON_REQUEST", "true")]).await;
+    let node = own_node(&[TOOLCHAIN_LINKS, ("SANDBOX__NETWORK_ON_REQUEST", "true")]).await;
     for network in ["true", "false"] {
         let mut job = Job::new(&["python3", "-c", COUNT]);
         let property = Property { name: "network".into(), value: network.into() };

@@ -3,7 +3,7 @@
 //! are in `bench/src/tools/table.rs`.
 
 use bench::{TOOLS, Tool, ToolWorkload};
-use ringforge_tests::{Node, built_binary, is_root, require_root, rootless};
+use ringforge_tests::{Node, TOOLCHAIN_LINKS, built_binary, is_root, require_root, rootless};
 use std::{env, process::Command, time::Duration};
 use tempfile::TempDir;
 
@@ -31,7 +31,7 @@ struct Executor {
 impl Executor {
     fn start(user: User) -> Self {
         let (home, program) = rootless::create_home();
-        let settings = [("METRICS__LISTEN", "127.0.0.1:0")];
+        let settings = [("METRICS__LISTEN", "127.0.0.1:0"), TOOLCHAIN_LINKS];
         let node = match user {
             User::Root => Node::temporary(&settings),
             User::Nobody => rootless::start(home.path(), &program, &settings),
