@@ -38,6 +38,8 @@ const WAIT_FOR_HOME_MAX: Duration = Duration::from_secs(30);
 const WAIT_FOR_MOVE_MAX: Duration = Duration::from_secs(10);
 /// How often such a write checks whether a full home has space again.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a write waits after an I/O error, which starts the probes that retire a broken disk.
+const WAIT_FOR_PROBES_MAX: Duration = Duration::from_secs(2);
 /// Results that one core copies at a time.
 const COPIES_MAX: usize = 32;
 
@@ -153,6 +155,10 @@ impl ShardSet {
                         if self.will_move_from(&home) {
                             continue;
                         }
+                    }
+                    if matches!(answer, Err(BlobError::Disk(_))) && self.has_several_disks() {
+                        let retired = self.env.disk.retirement(&home.disk.device);
+                        select(pin!(retired), self.env.timers.sleep(WAIT_FOR_PROBES_MAX)).await;
                     }
                     if answer.is_ok() || !home.disk.device.is_retired() {
                         return answer;

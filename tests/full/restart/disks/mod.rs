@@ -219,6 +219,21 @@ async fn a_destroyed_disk_costs_only_its_share_and_is_replaced_while_the_node_ru
 }
 
 #[tokio::test]
+async fn results_are_accepted_between_the_failure_of_a_disk_and_its_retirement() {
+    require_root!();
+    let machine = Machine::new(3);
+    let (node, client) = machine.start(&machine.all_paths());
+    machine.disks[1].destroy();
+    eventually("the disk is retired", async || {
+        for number in 0..RESULTS {
+            set_output(&client, &action(number), &digest(b"")).await.unwrap();
+        }
+        node.log().contains("the disk is out of service")
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_disk_that_returns_brings_its_blobs_and_no_replaced_result() {
     require_root!();
     let machine = Machine::new(2);
