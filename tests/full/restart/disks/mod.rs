@@ -221,9 +221,15 @@ async fn a_destroyed_disk_costs_only_its_share_and_is_replaced_while_the_node_ru
 #[tokio::test]
 async fn results_are_accepted_between_the_failure_of_a_disk_and_its_retirement() {
     require_root!();
-    let machine = Machine::new(3);
+    let mut machine = Machine::new(3);
     let (node, client) = machine.start(&machine.all_paths());
-    machine.disks[1].destroy();
+    put_results(&client, "old").await;
+    // That time is short, so the writes must not pause.
+    let disk = machine.disks.remove(1);
+    let destruction = std::thread::spawn(move || {
+        disk.destroy();
+        disk
+    });
     eventually("the disk is retired", async || {
         for number in 0..RESULTS {
             set_output(&client, &action(number), &digest(b"")).await.unwrap();
@@ -231,6 +237,7 @@ async fn results_are_accepted_between_the_failure_of_a_disk_and_its_retirement()
         node.log().contains("the disk is out of service")
     })
     .await;
+    machine.disks.push(destruction.join().unwrap());
 }
 
 #[tokio::test]
