@@ -156,7 +156,10 @@ impl ShardSet {
                             continue;
                         }
                     }
-                    if matches!(answer, Err(BlobError::Disk(_))) && self.has_several_disks() {
+                    if matches!(answer, Err(BlobError::Disk(_)))
+                        && self.has_several_disks()
+                        && let Some(_waiting) = self.start_waiting()
+                    {
                         let retired = self.env.disk.retirement(&home.disk.device);
                         select(pin!(retired), self.env.timers.sleep(WAIT_FOR_PROBES_MAX)).await;
                     }
@@ -169,16 +172,20 @@ impl ShardSet {
                     let now = self.env.clock.now();
                     let limit = if was_full { WAIT_FOR_MOVE_MAX } else { WAIT_FOR_HOME_MAX };
                     let left = deadline.get_or_insert(now + limit).saturating_sub(now);
-                    // Writes that wait must leave room for other requests.
-                    if left.is_zero() || results.waiting_writes.get() > self.requests_max / 2 {
+                    let Some(_waiting) = self.start_waiting().filter(|_| !left.is_zero()) else {
                         return Err(if was_full { BlobError::Full } else { BlobError::Overloaded });
-                    }
-                    let _waiting = Counted::new(&results.waiting_writes);
+                    };
                     let pause = self.env.timers.sleep(left.min(SPACE_CHECK_INTERVAL));
                     select(pin!(results.changed.notified()), pause).await;
                 }
             }
         }
+    }
+
+    /// Counts a write that waits, unless it would take the room of other requests.
+    fn start_waiting(&self) -> Option<Counted<'_>> {
+        let waiting = &self.results.waiting_writes;
+        (waiting.get() <= self.requests_max / 2).then(|| Counted::new(waiting))
     }
 
     fn will_move_from(&self, home: &DiskShard) -> bool {

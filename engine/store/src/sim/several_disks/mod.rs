@@ -14,6 +14,7 @@ use crate::{
     sim::{
         executor::RunOutcome,
         random_lives::{env_number, new_time, play_seeds},
+        settings::SimulationSettings,
         several_disks::{
             history::Trouble,
             host::{DISKS, Rig},
@@ -22,8 +23,10 @@ use crate::{
     },
 };
 use base::{clock::SimulatedTime, random::SeededRandom, settings::store::Durability};
+use futures_util::FutureExt;
 use runtime::simulated::FaultPlan;
 use std::{
+    io,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
     rc::Rc,
 };
@@ -140,6 +143,23 @@ fn seeds_that_restart_just_after_a_failed_disk_has_left_the_settings() {
     for seed in [51_984, 55_987] {
         play_seed(seed, new_time());
     }
+}
+
+#[test]
+fn writes_that_wait_for_the_probes_of_a_disk_leave_room_for_other_requests() {
+    let random = &mut SeededRandom::new(1);
+    let rig = Rig::new(new_time(), (Trouble::None, Durability::Epoch, false), 2, random);
+    let mut node = Node::start(&rig, random).unwrap();
+    let (shards, limit) = (node.session().shards, SimulationSettings::limits().in_flight_max);
+    let task = node.spawn(async move {
+        shards[0].write_result(&[0; _], async |_| Ok(())).await.unwrap();
+        let fail = async |_: &_| Err::<(), _>(io::Error::other("a bad block").into());
+        let writes = (0..limit).map(|_| Box::pin(shards[0].write_result(&[0; _], fail)));
+        let mut waiting: Vec<_> = writes.collect();
+        waiting.retain_mut(|write| write.now_or_never().is_none());
+        assert_eq!(waiting.len(), limit / 2 + 1);
+    });
+    assert_eq!(node.run_until_done(&[task]), RunOutcome::Done);
 }
 
 #[test]
