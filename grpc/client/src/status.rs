@@ -46,13 +46,14 @@ pub(crate) fn run(arguments: &StatusArguments) -> anyhow::Result<()> {
     let NodeArguments { node, tls, .. } = &arguments.node;
     let url = hide_user(&connect_settings(node, tls)?.url);
     let calls = async |node| fetch(&node, arguments.node.instance_name(), url).await;
-    let saved = SavedLogin::for_node(node).ok().flatten();
-    let is_cache_only = saved.as_ref().is_some_and(|login| {
+    let saved = SavedLogin::for_node(node);
+    let is_cache_only = saved.iter().flatten().any(|login| {
         login.bazel_file().is_ok_and(|file| has_line(&file, &executor_line(&login.node)))
     });
     let login = match saved {
-        Some(login) => format!("Bazel uses it {}", scope::describe(&login)),
-        None => {
+        Ok(Some(login)) => format!("Bazel uses it {}", scope::describe(&login)),
+        Err(refusal) => format!("{refusal:#}"),
+        Ok(None) => {
             let others =
                 SavedLogin::all().into_iter().map(|it| format!("; try --node {}", it.node));
             format!("you are not logged in to this node{}", others.collect::<String>())

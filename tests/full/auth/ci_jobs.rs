@@ -111,6 +111,7 @@ fn a_command_with_its_own_token_keeps_the_tls_of_the_login_or_fails() {
     check_steps(&[
         ("cd a; CI_JOB_ID=1 ringforge login <~/two", "token:two", "two two - -"),
         (&format!("cd a; CI_JOB_ID=2 {status}"), "token:one", "two two - -"),
+        (&format!("cd a; CI_JOB_ID=2 {status}"), "another CI job", "two two - -"),
         ("echo >$(echo .config/ringforge/jobs/*/login.json)", "", "- - - -"),
         (&format!("cd a; ! {status}"), "damaged", "- - - -"),
         ("cd a; ringforge logout; cd; CI= ringforge login <~/two", "", "two two two two"),
