@@ -3,7 +3,7 @@
 //! After remote execution, it traces all misses to an edited header.
 
 use crate::bazel::{EDIT, EDITED, HIT, LOCAL, REMOTE, cache_of, execute_on, runs::Bazel};
-use ringforge_tests::{Node, binary, build_tools::has_bazel};
+use ringforge_tests::{Node, TOOLCHAIN_LINKS, binary, build_tools::has_bazel};
 use serde_json::Value;
 use std::process::Command;
 
@@ -59,7 +59,7 @@ fn an_edited_header_is_the_root_cause_of_all_misses() {
         return;
     }
     let bazel = Bazel::new();
-    let node = Node::temporary(&[]);
+    let node = Node::temporary(&[TOOLCHAIN_LINKS]);
     let json = |arguments: &[&str]| -> Value {
         let mut command = Command::new(binary());
         let output = command.args(arguments).args(["--json", "--node", &node.address()]).output();

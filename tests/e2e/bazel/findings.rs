@@ -3,7 +3,7 @@
 
 use crate::bazel::{HIT, REMOTE, cache_of, execute_on, runs::Bazel};
 use ringforge_tests::{
-    Node,
+    Node, TOOLCHAIN_LINKS,
     answers::{Answers, WITH_NETWORK},
     binary,
     build_tools::has_bazel,
@@ -85,7 +85,8 @@ fn planted_causes_are_reported_and_a_clean_workspace_is_not() {
         fs::write(&path, format!("#!/bin/bash\n{script}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let scene = Scene { bazel: &bazel, node: Node::start_with(store.path(), &[WITH_NETWORK]) };
+    let node = Node::start_with(store.path(), &[WITH_NETWORK, TOOLCHAIN_LINKS]);
+    let scene = Scene { bazel: &bazel, node };
     test_recall(&scene);
     test_clean_workspace(&scene);
     test_non_reproducible_action(&scene);

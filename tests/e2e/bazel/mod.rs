@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use ringforge_tests::{
-    Node, build_tools::has_bazel, cache_servers::CacheServer, free_address, metrics::scrape,
-    repository_path,
+    Node, TOOLCHAIN_LINKS, build_tools::has_bazel, cache_servers::CacheServer, free_address,
+    metrics::scrape, repository_path,
 };
 use runs::{Bazel, Build, Target, print_line, printed_counts};
 use tempfile::TempDir;
@@ -122,7 +122,7 @@ fn a_fresh_node_hits_what_another_node_stored_in_s3() {
 /// actions the first build executed.
 fn test_execution(bazel: &Bazel, local: &Build) -> usize {
     let store = TempDir::new().unwrap();
-    let node = Node::start(store.path());
+    let node = Node::start_with(store.path(), &[TOOLCHAIN_LINKS]);
     let target = execute_on(&node);
     bazel.clean();
     let first = bazel.test("execute, fresh node", &target, &["//..."]);
@@ -140,7 +140,7 @@ fn test_execution(bazel: &Bazel, local: &Build) -> usize {
     test_second_execution(bazel, &node, &first);
     test_first_project(bazel, &node);
     node.stop();
-    let node = Node::start(store.path());
+    let node = Node::start_with(store.path(), &[TOOLCHAIN_LINKS]);
     let target = execute_on(&node);
     bazel.clean();
     let again = bazel.test("execute, node restarted", &target, &ALL_KINDS);
@@ -162,7 +162,8 @@ fn test_execution(bazel: &Bazel, local: &Build) -> usize {
 fn test_persistent_workers(bazel: &Bazel, local: &Build) {
     let store = TempDir::new().unwrap();
     let pages = free_address();
-    let settings = [("EXECUTION__PERSISTENT_WORKERS_MAX", "1"), ("METRICS__LISTEN", &pages)];
+    let settings =
+        [("EXECUTION__PERSISTENT_WORKERS_MAX", "1"), ("METRICS__LISTEN", &pages), TOOLCHAIN_LINKS];
     let node = Node::start_with(store.path(), &settings);
     let target = execute_on(&node);
     let key = "--remote_default_exec_properties=persistentWorkerKey=any";

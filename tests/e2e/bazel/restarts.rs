@@ -2,7 +2,7 @@
 //! its actions forgotten, and neither may be the end of the build.
 
 use crate::bazel::{execute_on, runs::Bazel};
-use ringforge_tests::{Node, binary, build_tools::has_bazel, free_port, until};
+use ringforge_tests::{Node, TOOLCHAIN_LINKS, binary, build_tools::has_bazel, free_port, until};
 use std::{fs, net::SocketAddr, process::Command, thread};
 use tempfile::TempDir;
 
@@ -17,7 +17,9 @@ fn a_build_survives_a_node_that_is_killed_and_started_again() {
     let store = TempDir::new().unwrap();
     let bazel = Bazel::new();
     let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
-    let start = || Node::start_with_command(Command::new(binary()), store.path(), address, &[]);
+    let settings = [TOOLCHAIN_LINKS];
+    let start =
+        || Node::start_with_command(Command::new(binary()), store.path(), address, &settings);
     let mut node = start();
     let target = execute_on(&node);
     bazel.clean();

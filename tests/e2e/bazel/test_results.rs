@@ -1,7 +1,7 @@
 //! What Bazel reports of tests that ran on a node: flaky ones, one that hangs, and one in an image.
 
 use crate::bazel::{execute_on, runs::Bazel};
-use ringforge_tests::{Node, answers::Answers, build_tools::has_bazel, image};
+use ringforge_tests::{Node, TOOLCHAIN_LINKS, answers::Answers, build_tools::has_bazel, image};
 use std::{fmt::Write as _, fs, os::unix::fs::PermissionsExt};
 use tempfile::TempDir;
 
@@ -47,7 +47,7 @@ fn bazel_reports_tests_that_are_flaky_hang_or_have_an_image() {
     }
     fs::write(package.join("BUILD"), rules).unwrap();
     let images = format!("tools={}", root.display());
-    let settings = [("SANDBOX__NETWORK", "true"), ("SANDBOX__IMAGES", &images)];
+    let settings = [("SANDBOX__NETWORK", "true"), ("SANDBOX__IMAGES", &images), TOOLCHAIN_LINKS];
     let node = Node::start_with(&directory.path().join("store"), &settings);
     // Five seconds for the endless test alone, whose timeout is short.
     let timeouts = "--test_timeout=5,300,900,3600";

@@ -15,11 +15,7 @@ fn copies_and_exclusions_of_1_1_0_stay_in_force() {
     unpack("ba114e3f/reuse.tar.gz", &store);
     let toolchain = "/bin,/lib,/lib64,/usr/bin,/usr/lib64,/usr/lib/x86_64-linux-gnu,\
         /usr/lib/aarch64-linux-gnu,/usr/lib/ld-linux-aarch64.so.1";
-    let settings = [
-        ("EXECUTION__REUSE_RESULTS", "true"),
-        ("SANDBOX__TOOLCHAIN", toolchain),
-        ("SANDBOX__TOOLCHAIN_LINKS", "false"),
-    ];
+    let settings = [("EXECUTION__REUSE_RESULTS", "true"), ("SANDBOX__TOOLCHAIN", toolchain)];
     let node = Node::start_with(&store, &settings);
     let call = |command: &str, arguments: &[&str]| {
         status_and_output(&run(&[&[command, "--node", &node.address()], arguments].concat()))

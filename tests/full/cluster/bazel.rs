@@ -8,7 +8,7 @@ use crate::{
 };
 use proto::reapi::Digest;
 use ringforge_tests::{
-    Node,
+    Node, TOOLCHAIN_LINKS,
     build_tools::has_bazel,
     client::digest,
     cluster::{Cluster, wait_for_workers},
@@ -150,7 +150,7 @@ fn a_build_survives_the_loss_of_each_node_and_stays_a_hit_at_the_others() {
 /// through which Bazel builds meanwhile.
 fn build_and_lose_each_node(nodes: u8, losses: &[(usize, usize)]) {
     let network = Network::new(nodes);
-    let share = [("CLUSTER__SHARE", "true")];
+    let share = [("CLUSTER__SHARE", "true"), TOOLCHAIN_LINKS];
     let mut cluster = Cluster::start_on_network_with(&network, nodes, None, &share);
     let bazel = Bazel { directory: tempfile::tempdir().unwrap(), host: network.client() };
     create_workspace(&bazel.directory.path().join("workspace"), nodes);
@@ -206,6 +206,7 @@ fn a_build_survives_a_destroyed_disk_and_peers_refill_its_replacement() {
             ("CLUSTER__SHARE", "true"),
             ("STORE__DISKS", &own[1..].join(",")),
             ("EXECUTION__SLOTS", "4"),
+            TOOLCHAIN_LINKS,
         ];
         settings.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     });
@@ -276,6 +277,7 @@ fn a_build_with_events_and_an_image_survives_the_first_disk_beside_a_full_one() 
             ("STORE__DISKS", &*format!("{},{}", disks[1].path(), disks[2].path())),
             ("SANDBOX__IMAGE_REGISTRIES", &allow(&registry)),
             ("EXECUTION__SLOTS", "4"),
+            TOOLCHAIN_LINKS,
             ("EXECUTION__CPUS_MAX", "4"),
         ];
         let node = Node::start_with(first, &settings);

@@ -28,8 +28,7 @@ const METRICS: (&str, &str) = ("METRICS__LISTEN", "127.0.0.1:0");
 const TOOLCHAIN: &str = "/bin,/lib,/lib64,/usr/bin,/usr/lib64,/usr/lib/x86_64-linux-gnu,\
     /usr/lib/aarch64-linux-gnu,/usr/lib/ld-linux-aarch64.so.1";
 pub(super) const SMALL_TOOLCHAIN: (&str, &str) = ("SANDBOX__TOOLCHAIN", TOOLCHAIN);
-pub(super) const NO_LINKS: (&str, &str) = ("SANDBOX__TOOLCHAIN_LINKS", "false");
-const SETTINGS: [(&str, &str); 4] = [REUSE, METRICS, SMALL_TOOLCHAIN, NO_LINKS];
+const SETTINGS: [(&str, &str); 3] = [REUSE, METRICS, SMALL_TOOLCHAIN];
 
 pub(super) async fn run_for(client: &Client, job: &Job, from: &RequestMetadata) -> ExecuteResponse {
     let blobs: Vec<_> = job.blobs().into_iter().map(|blob| (digest(&blob), blob)).collect();
@@ -197,7 +196,7 @@ async fn a_changed_toolchain_ends_reuse_until_a_new_run_is_observed() {
     let compiler = tools.path().join("compiler");
     fs::write(&compiler, "old").unwrap();
     let toolchain = format!("{TOOLCHAIN},{}", tools.path().display());
-    let node = own_node(&[REUSE, NO_LINKS, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
+    let node = own_node(&[REUSE, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
     let job = Job::shell(&format!("sleep 0.2; cat {}", compiler.display()));
     assert!(!is_reused(&node, &job, 0).await && is_reused(&node, &job, 1).await);
     fs::write(&compiler, "new").unwrap();
@@ -217,7 +216,7 @@ async fn executors_share_runs_and_a_deletion_or_recall_reaches_every_copy() {
     let cluster = Cluster::start_each(3, |number| {
         let own = match number {
             1 => [("EXECUTION__ENABLED", "false")].to_vec(),
-            _ => [REUSE, SMALL_TOOLCHAIN, NO_LINKS].to_vec(),
+            _ => [REUSE, SMALL_TOOLCHAIN].to_vec(),
         };
         own.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
     });
@@ -253,7 +252,7 @@ async fn a_reused_action_fetches_no_inputs() {
     let mut cluster = Cluster::prepare(3, |number| {
         let own = match number {
             1 => [("CLUSTER__ROLE", "storage")].to_vec(),
-            _ => [("CLUSTER__ROLE", "executor"), REUSE, SMALL_TOOLCHAIN, NO_LINKS].to_vec(),
+            _ => [("CLUSTER__ROLE", "executor"), REUSE, SMALL_TOOLCHAIN].to_vec(),
         };
         own.into_iter().map(|(name, value)| (name.into(), value.into())).collect()
     });
@@ -422,7 +421,7 @@ async fn a_mount_in_the_toolchain_or_an_edit_of_its_source_ends_reuse() {
     let toolchain = format!("{TOOLCHAIN},{}", tools.path().display());
     let mut reused = Vec::new();
     for change in [&mount as &dyn Fn(), &|| fs::write(&source, "new").unwrap()] {
-        let node = own_node(&[REUSE, NO_LINKS, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
+        let node = own_node(&[REUSE, (SMALL_TOOLCHAIN.0, &toolchain)]).await;
         let job = reader();
         reused.extend([is_reused(&node, &job, 0).await, is_reused(&node, &job, 1).await]);
         change();

@@ -3,7 +3,7 @@
 
 use crate::executor::{
     random_trees::Generator,
-    reuse::{NO_LINKS, REUSE, SMALL_TOOLCHAIN, reused_from, run_for},
+    reuse::{REUSE, SMALL_TOOLCHAIN, reused_from, run_for},
 };
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -181,7 +181,7 @@ async fn every_reused_result_equals_that_of_a_real_run() {
     let probe = &Bytes::from(fs::read(program).unwrap());
     let campaign = env::var("REUSE_ACTIONS").ok().map(|count| count.parse::<u64>().unwrap());
     let actions = campaign.unwrap_or(800);
-    let node = &own_node(&[REUSE, SMALL_TOOLCHAIN, NO_LINKS, ("EXECUTION__SLOTS", "4")]).await;
+    let node = &own_node(&[REUSE, SMALL_TOOLCHAIN, ("EXECUTION__SLOTS", "4")]).await;
     let seeds = stream::iter(0..actions / ACTIONS_PER_SEED).map(|seed| async move {
         if campaign.is_some() && seed % 20 == 19 {
             fs::write("/proc/sys/vm/drop_caches", "2").unwrap();
