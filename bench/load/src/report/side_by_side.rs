@@ -13,7 +13,12 @@ use crate::{
 pub(crate) fn text(comparison: &Comparison) -> String {
     let servers: Vec<&str> = comparison.servers.iter().map(|one| one.name.as_str()).collect();
     let mut out = table::conditions(comparison);
-    let _ = writeln!(out, "| server CPU | {} | ratio | limit | score |", servers.join(" | "));
+    let ratio = match servers[..] {
+        // Otherwise it reads like the lead over the best peer.
+        [first, _, .., last] => format!("{last} ÷ {first}"),
+        _ => "ratio".to_owned(),
+    };
+    let _ = writeln!(out, "| server CPU | {} | {ratio} | limit | score |", servers.join(" | "));
     let _ = writeln!(out, "|---|{}", "---:|".repeat(servers.len() + 3));
     for results in comparison.results.chunks(servers.len().max(1)) {
         out.push_str(&line(results));

@@ -161,6 +161,8 @@ fn servers_stand_side_by_side_with_the_least_that_any_would_cost() {
     assert!(text.contains("| `capabilities` | – | failed | – | 1.50 µs/op | – |"), "{text}");
     let alone = side_by_side::text(&comparison(&["node"]));
     assert!(alone.contains("| `capabilities` | 3.00 µs/op | – | 1.50 µs/op | 50 % |"), "{alone}");
+    let three = side_by_side::text(&comparison(&["a", "b", "c"]));
+    assert!(three.contains("| server CPU | a | b | c | c ÷ a | limit |"), "{three}");
 }
 
 #[test]
