@@ -241,7 +241,7 @@ fn a_mac_uses_the_cache_and_builds_for_linux_on_request() {
         laptop.write(&format!("work/modules/platforms/{setting}/BUILD"), &build);
     }
     let invitation = on_server(&format!("ringforge init --host {}", network.host(1).v4()));
-    on_server("RINGFORGE__STORE__FREE_BYTES_MIN=0 ringforge serve >log 2>&1 &");
+    on_server(": >log; RINGFORGE__STORE__FREE_BYTES_MIN=0 ringforge serve >log 2>&1 &");
     until("the node serves", || on_server("cat log").contains(":8980/"));
 
     let invitation = invitation.lines().next().unwrap();
