@@ -165,6 +165,7 @@ fn start_workers(
         input_counters: Arc::default(),
         learned_staging: Default::default(),
         host_files: Default::default(),
+        confirmed_modules: Default::default(),
         input_sampler: InputSampler::open(&config.input_sampling, clock),
         reuse,
         oom_kills: Arc::new(MachineOomKills::new()),

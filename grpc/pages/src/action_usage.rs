@@ -44,6 +44,8 @@ pub(crate) fn usage_json(usage: &ActionUsage) -> Value {
             "saves": start.saves,
             "has_failed_warm": start.has_failed_warm,
             "not_saved": start.not_saved,
+            "modules_checked": start.modules_checked,
+            "modules_not_kept": start.modules_not_kept,
         })),
         "worker": usage.worker.as_ref().map(|worker| json!({
             "actions_before": worker.actions_before,

@@ -1,6 +1,6 @@
 //! Python's bytecode in a warm state is used where it is right, and nowhere else.
 
-use crate::auth::warm_state::{RECYCLE, job};
+use crate::auth::warm_state::{RECYCLE, job, warm_start};
 use ringforge_tests::{Node, action::InputTree, require_root};
 
 #[tokio::test]
@@ -226,5 +226,58 @@ async fn another_python_among_the_inputs_starts_without_the_bytecode() {
         let inputs = InputTree::new().file("python3.15", *python).file("libpython3.so", *library);
         let inputs = inputs.file("m.py", "").file("step", step.to_string());
         assert_eq!(client.stdout(&job(script).inputs(inputs)).await, *expected, "{step}");
+    }
+}
+
+#[tokio::test]
+async fn commands_that_have_a_module_at_different_paths_share_its_check_and_its_blob() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let long = "d".repeat(250);
+    let mut hashes = Vec::new();
+    for (directory, checked) in [("a", 2), ("bb", 1), (&long, 2), ("ü", 2)] {
+        let script = format!(
+            "find /tmp -name 'kept.*' -exec cat {{}} + | cksum
+            PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH={directory} /usr/bin/python3 -S -v \
+            -c 'import warned, kept' 2>/tmp/log; grep -c 'object from .*kept.*pyc' /tmp/log || :"
+        );
+        let kept = "print((lambda: 0).__code__.co_filename == __file__)";
+        let modules = InputTree::new().file("kept.py", kept).file("warned.py", "1 is 2");
+        let inputs = InputTree::new().directory(directory, modules);
+        let report = warm_start(&client.run(&job(&script).inputs(inputs.clone())).await);
+        assert_eq!((report.modules_checked, report.modules_not_kept), (checked, 1), "{directory}");
+        let output = client.stdout(&job(&script).inputs(inputs.file("new", ""))).await;
+        let (hash, rest) = output.split_once('\n').unwrap();
+        assert_eq!(rest, "True\n1\n", "{directory}");
+        hashes.push(hash.to_owned());
+    }
+    assert_eq!(hashes[0], hashes[1]);
+}
+
+#[tokio::test]
+async fn a_confirmed_module_confirms_no_other_source_bytecode_or_python() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let hook = "from importlib.machinery import SourceFileLoader as Loader
+Loader.source_to_code = lambda _, text, path: compile(text.replace(b'1', b'2'), path, 'exec')";
+    // The second source has the same code as the first, but gets a warning.
+    for (step, (source, hook, python, expected)) in [
+        (r"print(1, '\\d')", "", "1", (1, 0)),
+        (r"print(1, '\d' )", "", "1", (1, 1)),
+        (r"print(1, '\\d')", hook, "1", (1, 1)),
+        (r"print(1, '\\d')", "", "2", (1, 0)),
+        (r"print(1, '\\d')", "", "1", (0, 0)),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let script =
+            format!("PYTHONPYCACHEPREFIX=/tmp/pyc /usr/bin/python3 -S main.py step-{step}");
+        let inputs = InputTree::new().file("m.py", source).file("python3.15", python);
+        let inputs = inputs.file("main.py", format!("{hook}\nimport m"));
+        let report = warm_start(&client.run(&job(&script).inputs(inputs)).await);
+        assert_eq!((report.modules_checked, report.modules_not_kept), expected, "{step}");
     }
 }

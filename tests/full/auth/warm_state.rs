@@ -51,7 +51,7 @@ pub(super) fn job(script: &str) -> Job {
     Job::new(&["/bin/sh", "-c", script]).platform(&[RECYCLE])
 }
 
-fn warm_start(response: &ExecuteResponse) -> WarmStart {
+pub(super) fn warm_start(response: &ExecuteResponse) -> WarmStart {
     let metadata = response.result.as_ref().unwrap().execution_metadata.as_ref().unwrap();
     let usage: ActionUsage = metadata.auxiliary_metadata.iter().find_map(any::of_any).unwrap();
     usage.warm_start.unwrap()

@@ -15,6 +15,7 @@ use crate::{
     },
     reuse::{Reuse, ReuseContext},
     run::{
+        bytecode_check::ConfirmedModules,
         cpu_pool::{ActionCpus, CpuPool},
         device_pool::{ActionDevices, DevicePool},
         disk_contexts::DiskSet,
@@ -52,6 +53,7 @@ pub(crate) struct NodeContext {
     pub(crate) input_counters: Arc<InputCounters>,
     pub(crate) learned_staging: LearnedStaging,
     pub(crate) host_files: HostFiles,
+    pub(crate) confirmed_modules: ConfirmedModules,
     /// `None` where no runs are sampled for unused inputs.
     pub(crate) input_sampler: Option<InputSampler>,
     /// `None` where reuse is off, or runs can't be observed.

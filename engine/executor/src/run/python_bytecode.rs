@@ -5,12 +5,16 @@
 //! the node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an
 //! input, if `bytecode_check.rs` confirms it. Whatever it leaves alone is only compiled again.
 //!
+//! It also removes the source's path, which Python replaces anyway when it imports a module. Each
+//! of Bazel's tests has its libraries at another path, and so they all share one check and one blob.
+//!
 //! Python can be told not to check such hashes, so the node also does, before each run. A run that
 //! then changes such a source, even for a moment, is repeated without the state. A command that
 //! always does so gets no hash for that source, and thus runs once.
 
 use crate::inputs::tree::{Node, Tree};
 use action::{ExecError, PreparedAction};
+use memchr::memmem;
 use rustix::{
     fd::OwnedFd,
     fs::{AtFlags, Mode, OFlags, ResolveFlags},
@@ -30,6 +34,7 @@ const FIRST_SIPHASH_13_MAGIC: u16 = 3450;
 const CHECKED_HASH: u32 = 0b11;
 /// No flags, and a time and a size that no source has.
 const OUTDATED_TIME: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255];
+const HEADER_BYTES: usize = 16;
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A file below `PYTHONPYCACHEPREFIX` that a run has written for a source in the exec root.
@@ -43,6 +48,12 @@ pub(super) struct NewBytecode<'a> {
     version: &'a str,
     /// Of Python's option `-O`.
     pub(super) level: u8,
+}
+
+/// A source, and its bytecode as a state would keep it: with the source's hash, without its path.
+pub(super) struct Module {
+    pub(super) source: Vec<u8>,
+    pub(super) code: Vec<u8>,
 }
 
 impl NewBytecode<'_> {
@@ -76,7 +87,7 @@ pub(super) struct Bytecode<'a> {
     scratch: &'a OwnedFd,
     exec_root: &'a OwnedFd,
     /// Where the action sees `exec_root`.
-    exec_root_path: &'a str,
+    pub(super) exec_root_path: &'a str,
 }
 
 impl<'a> Bytecode<'a> {
@@ -118,21 +129,26 @@ impl<'a> Bytecode<'a> {
         if has_hash { file.write_all_at(&OUTDATED_TIME, 4) } else { Ok(()) }
     }
 
-    /// The source, the bytecode and the source's hash, if that bytecode has a time.
-    pub(super) fn read_with_source(
-        &self,
-        file: &NewBytecode<'_>,
-    ) -> Option<(Vec<u8>, Vec<u8>, u64)> {
-        let code = read(self.scratch, file.path, OFlags::RDONLY)?.1;
+    /// `None` unless the bytecode has a time.
+    pub(super) fn read_module(&self, file: &NewBytecode<'_>) -> Option<Module> {
+        let mut code = read(self.scratch, file.path, OFlags::RDONLY)?.1;
         let [magic, ..] = header(&code).filter(|[_, flags, ..]| *flags == 0)?;
         let source = read(self.exec_root, &file.source, OFlags::RDONLY)?.1;
-        source_hash(magic, &source).map(|hash| (source, code, hash))
+        let hash = source_hash(magic, &source)?;
+        code[4..8].copy_from_slice(&CHECKED_HASH.to_le_bytes());
+        code[8..HEADER_BYTES].copy_from_slice(&hash.to_le_bytes());
+        remove_path(&mut code, &format!("{}/{}", self.exec_root_path, file.source));
+        Some(Module { source, code })
     }
 
-    /// Replaces the time in a header with `hash`. After an error, the file is compiled again.
-    pub(super) fn bind(&self, path: &str, hash: u64) {
-        let bytes = [&CHECKED_HASH.to_le_bytes()[..], &hash.to_le_bytes()].concat();
-        drop(read(self.scratch, path, OFlags::RDWR).map(|(file, _)| file.write_all_at(&bytes, 4)));
+    /// Replaces the file at `path` with a confirmed module. The header goes last, so that a
+    /// part of one is never valid.
+    pub(super) fn bind(&self, path: &str, module: &Module) -> io::Result<()> {
+        let (file, _) = read(self.scratch, path, OFlags::RDWR).ok_or(io::ErrorKind::NotFound)?;
+        let (header, body) = module.code.split_at(HEADER_BYTES);
+        file.write_all_at(body, HEADER_BYTES as u64)?;
+        file.set_len(module.code.len() as u64)?;
+        file.write_all_at(header, 0)
     }
 
     /// Removes the staged files that have the hash of another source than the input. Returns the
@@ -167,6 +183,17 @@ impl<'a> Bytecode<'a> {
 /// The magic number, the flags, and either a time and a size or the halves of a hash.
 fn header(code: &[u8]) -> Option<[u32; 4]> {
     Some(code.as_chunks().0.first_chunk()?.map(u32::from_le_bytes))
+}
+
+/// Empties the string `path` in marshalled code. Its length comes before it, in four bytes or, for
+/// a short one in ASCII, in one. The check sees the result, so a false match only loses the module.
+fn remove_path(code: &mut Vec<u8>, path: &str) {
+    let width = if path.is_ascii() && path.len() < 256 { 1 } else { 4 };
+    let string = [&path.len().to_le_bytes()[..width], path.as_bytes()].concat();
+    if let Some(start) = memmem::find(&code[HEADER_BYTES..], &string) {
+        let start = HEADER_BYTES + start;
+        code.splice(start..start + string.len(), vec![0; width]);
+    }
 }
 
 fn source_hash(magic: u32, source: &[u8]) -> Option<u64> {

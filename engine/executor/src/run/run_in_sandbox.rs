@@ -353,9 +353,10 @@ impl ActionRun<'_> {
     fn collect_state(&mut self, slot: &mut WorkerSlot, root: &ExecRoot, times: &TimeReport) {
         let Some(warm) = self.warm.as_ref().filter(|warm| warm.may_save) else { return };
         let run_time = self.run_time().unwrap_or_default();
-        match warm.collect(self.context, self.job, slot, root, times, run_time) {
+        let report = self.usage.warm_start.get_or_insert_default();
+        match warm.collect(self.context, self.job, slot, root, (times, run_time), report) {
             Ok(state) => self.new_state = state,
-            Err(why) => self.usage.warm_start.get_or_insert_default().not_saved = why.to_string(),
+            Err(why) => report.not_saved = why.to_string(),
         }
     }
 

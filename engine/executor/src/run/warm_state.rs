@@ -39,7 +39,7 @@ use futures_lite::future::block_on;
 use prost::Message;
 use proto::{
     any::{any, of_any},
-    node::WarmState,
+    node::{WarmStart, WarmState},
     reapi::{ActionResult, ExecutedActionMetadata, command::OutputDirectoryFormat},
 };
 use rustix::fs::CWD;
@@ -76,6 +76,7 @@ struct FoundState {
 pub(crate) struct WarmRun {
     command_key: Digest,
     shared_key: Digest,
+    interpreter_key: Digest,
     action: Digest,
     pub(crate) may_save: bool,
     pub(crate) inputs: Arc<Tree>,
@@ -98,9 +99,10 @@ impl WarmRun {
         let cache = action.blobs.action_cache();
         let epoch = action.recycles_runner.then(|| cache.warm_state_epoch())??;
         let inputs = context.input_reader().read(action).ok()?;
-        let command = [&action.command_digest.hash()[..], &interpreter_digests(&inputs)].concat();
-        let command_key = state_key(action, epoch, &command);
-        let shared_key = state_key(action, epoch, &[]);
+        let interpreters = interpreter_digests(&inputs);
+        let command = [&action.command_digest.hash()[..], &interpreters].concat();
+        let [command_key, shared_key, interpreter_key] =
+            [&command[..], &[], &interpreters].map(|part| state_key(action, epoch, part));
         let may_save = action.worker_owner.as_ref().is_some_and(|owner| !owner.is_private);
         let own = get_record(action, command_key);
         let is_suspended =
@@ -111,7 +113,8 @@ impl WarmRun {
         if !may_save && found.is_none() {
             return None;
         }
-        Some(Self { command_key, shared_key, action: action.digest, may_save, inputs, found })
+        let action = action.digest;
+        Some(Self { command_key, shared_key, interpreter_key, action, may_save, inputs, found })
     }
 
     /// The same run without its state.
@@ -194,8 +197,8 @@ impl WarmRun {
         job: &WorkerJob,
         slot: &mut WorkerSlot,
         root: &ExecRoot,
-        times: &TimeReport,
-        run_time: Duration,
+        (times, run_time): (&TimeReport, Duration),
+        report: &mut WarmStart,
     ) -> Result<Option<CollectedState>, ExecError> {
         let (action, parent) = (&*job.attempt.action, open_directory(CWD, &root.own_files)?);
         let ended_ms = unix_ms(context.clock.wall_time());
@@ -213,10 +216,14 @@ impl WarmRun {
             let bytecode = Bytecode::new(action, &scratch, &root.directory);
             state.new_bytecode.iter().try_for_each(|path| bytecode.unbind(path))?;
             let changes = root.python_sources.changes(&root.directory);
-            let files = state.new_bytecode.iter().filter_map(|path| bytecode.parse(path));
-            let files = files.filter(|file| !changes.affect(&file.source)).collect();
-            let mut check = BytecodeCheck { context, job, slot, bytecode: &bytecode };
-            check.bind_confirmed(files, &state.python_libraries)?;
+            let mut files =
+                Vec::from_iter(state.new_bytecode.iter().filter_map(|path| bytecode.parse(path)));
+            let count = files.len();
+            files.retain(|file| !changes.affect(&file.source));
+            let (bytecode, interpreter_key) = (&bytecode, self.interpreter_key);
+            let mut check = BytecodeCheck { context, job, slot, bytecode, interpreter_key, report };
+            let kept = check.bind_confirmed(files, &state.python_libraries)?;
+            report.modules_not_kept = (count - kept) as u32;
         }
         state.new_go_caches.iter().try_for_each(|path| expire_test_results(&scratch, path))?;
         let (store, directories) = (action.blobs.local(), (&parent, &*context.roots_dir));
