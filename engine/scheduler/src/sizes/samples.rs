@@ -8,12 +8,8 @@ use std::time::Duration;
 pub(super) const SAMPLES_MAX: usize = 4;
 /// The margin on a memory peak is the peak divided by this.
 const MARGIN_DIVISOR: u64 = 8;
-/// The CPU that an action's slot stands for, in thousandths.
-const SLOT_CPU_MILLIS: u64 = 1000;
-/// CPUs are reserved only for a run of at least this length and this many thousandths of a CPU.
-/// Waiting for free CPUs would cost a shorter or narrower action more than sharing them.
-const PARALLEL_MILLISECONDS_MIN: u32 = 1000;
-const PARALLEL_CPU_MILLIS_MIN: u64 = 1500;
+/// Waiting for free CPUs would cost a shorter action more than sharing them.
+const PARALLEL_MILLISECONDS_MIN: u64 = 1000;
 
 /// Bytes of a record: the key, the samples and a checksum, all little-endian.
 pub(super) const RECORD_BYTES: usize = 8 + SAMPLES_MAX * 10 + 4;
@@ -33,7 +29,7 @@ struct Sample {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Samples([Sample; SAMPLES_MAX]);
 
-/// Which of the measured peaks an estimate follows.
+/// Which of the measured peaks of memory an estimate follows.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Peak {
     Highest,
@@ -61,21 +57,24 @@ impl Samples {
     }
 
     pub(super) fn estimate(&self, peak: Peak) -> ActionSize {
-        let choose = |value: fn(Sample) -> u64| {
-            let mut values = self.0.map(value);
-            values.sort_unstable_by(|one, other| other.cmp(one));
-            match peak {
-                Peak::SecondHighest if self.0[1].memory_kibibytes > 0 => values[1],
-                _ => values[0],
-            }
+        let mut peaks = self.0.map(|sample| u64::from(sample.memory_kibibytes) << 10);
+        peaks.sort_unstable_by(|one, other| other.cmp(one));
+        let memory = match peak {
+            Peak::SecondHighest if peaks[1] > 0 => peaks[1],
+            _ => peaks[0],
         };
-        let memory = choose(|sample| u64::from(sample.memory_kibibytes) << 10);
         let timed = self.0.iter().filter(|sample| sample.milliseconds > 0);
         let total: u64 = timed.clone().map(|sample| u64::from(sample.milliseconds)).sum();
+        let milliseconds = total / timed.clone().count().max(1) as u64;
+        // Unlike memory, CPUs can be shared, so a low estimate costs less than an idle slot. Thus
+        // their mean use counts, and no fraction of one.
+        let cpus = timed.map(Sample::cpu_microseconds).sum::<u64>() / (1000 * total.max(1));
+        let is_long = milliseconds >= PARALLEL_MILLISECONDS_MIN;
         ActionSize {
             memory_bytes: memory + memory / MARGIN_DIVISOR,
-            cpu_millis: choose(Sample::cpu_millis_beyond_slot),
-            duration: Duration::from_millis(total / timed.count().max(1) as u64),
+            // The first CPU is that of the slot.
+            cpu_millis: if is_long { 1000 * cpus.saturating_sub(1) } else { 0 },
+            duration: Duration::from_millis(milliseconds),
         }
     }
 
@@ -108,11 +107,8 @@ impl Samples {
 }
 
 impl Sample {
-    fn cpu_millis_beyond_slot(self) -> u64 {
-        let cpu_millis = u64::from(self.cpu_hundredths) * 10;
-        let is_parallel =
-            self.milliseconds >= PARALLEL_MILLISECONDS_MIN && cpu_millis >= PARALLEL_CPU_MILLIS_MIN;
-        if is_parallel { cpu_millis - SLOT_CPU_MILLIS } else { 0 }
+    fn cpu_microseconds(&self) -> u64 {
+        u64::from(self.cpu_hundredths) * 10 * u64::from(self.milliseconds)
     }
 }
 

@@ -101,6 +101,26 @@ fn only_long_parallel_actions_reserve_cpus() {
 }
 
 #[test]
+fn a_fraction_of_a_cpu_or_one_parallel_run_keeps_no_slot_idle() {
+    let rows: [(&[(u64, u64)], u64); 5] = [
+        (&[(1600, 5000)], 0),
+        (&[(3900, 5000)], 2000),
+        (&[(4000, 1000), (1000, 9000)], 0),
+        (&[(8000, 2000), (8000, 2000), (1000, 2000), (1000, 2000)], 3000),
+        (&[(8000, 60_000), (1000, 100)], 6000),
+    ];
+    for (runs, expected) in rows {
+        for keys in [command(1), SizeKeys([0, 0, 1])] {
+            let mut table = SizeTable::new();
+            for &(cpu_millis, milliseconds) in runs {
+                table.record(keys, size(1, cpu_millis, milliseconds));
+            }
+            assert_eq!(table.estimate(keys).cpu_millis, expected, "{runs:?}");
+        }
+    }
+}
+
+#[test]
 fn a_full_table_evicts_the_entry_that_ran_longest_ago() {
     let mut table = SizeTable::new();
     for key in (1..=ENTRIES_MAX as u64).chain([1, u64::MAX]) {
