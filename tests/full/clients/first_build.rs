@@ -10,7 +10,6 @@ use ringforge_tests::{
     network::Network,
     require_root, skip, until,
 };
-use std::fs;
 
 const BUILD: &str = r#"
 load("//:rules.bzl", "shell")
@@ -107,9 +106,9 @@ fn four_commands_lead_to_a_build_over_tls_and_its_page() {
 
     let host = network.host(1).v4().to_string();
     on_server(&init.replace("cache.example", &host));
-    on_server(&format!("RINGFORGE__STORE__FREE_BYTES_MIN=0 {serve} >node.log 2>&1 &"));
-    let log = || fs::read_to_string(server.home().join("node.log")).unwrap_or_default();
-    until("the node serves", || log().contains(&format!("https://{host}:8980/")));
+    network.host(1).enter(|| server.start_node(serve));
+    let log = || on_server("cat log");
+    until("the node names its pages", || log().contains(&format!("https://{host}:8980/")));
     let invitation = on_server(invite).lines().next().unwrap().to_owned();
     assert!(on_laptop(&login.replace("INVITATION", &invitation)).contains("as token:alice"));
     let output = on_laptop(build);
@@ -169,10 +168,8 @@ fn three_empty_machines_become_a_cluster_that_shares_revocations() {
     let on_laptop =
         |script: &str| network.client().enter(|| laptop.run(&format!("cd work\n{script}")));
     let start = |n: u8| {
-        let settings =
-            format!("RINGFORGE__STORE__FREE_BYTES_MIN=0 RINGFORGE__SANDBOX__UID_FIRST=9{n}0000");
-        on(n, &format!(": >log; {settings} {serve} >log 2>&1 & echo $! >pid"));
-        until("the node serves", || on(n, "cat log").contains(":8980/"));
+        let command = format!("RINGFORGE__SANDBOX__UID_FIRST=9{n}0000 {serve}");
+        network.host(n).enter(|| machines[usize::from(n) - 1].start_node(&command));
     };
     let stop = |n: u8, signal: &str| {
         on(n, &format!("kill -{signal} $(cat pid)"));
@@ -241,8 +238,7 @@ fn a_mac_uses_the_cache_and_builds_for_linux_on_request() {
         laptop.write(&format!("work/modules/platforms/{setting}/BUILD"), &build);
     }
     let invitation = on_server(&format!("ringforge init --host {}", network.host(1).v4()));
-    on_server(": >log; RINGFORGE__STORE__FREE_BYTES_MIN=0 ringforge serve >log 2>&1 &");
-    until("the node serves", || on_server("cat log").contains(":8980/"));
+    network.host(1).enter(|| server.start_node("ringforge serve"));
 
     let invitation = invitation.lines().next().unwrap();
     let node = network.host(1).v4();
