@@ -82,16 +82,20 @@ pub(crate) fn write_offline_workspace(write: impl Fn(&str, &str)) {
 }
 
 /// The offline workspace, with what Bazel needs from its modules to run tests.
-fn write_workspace_for_tests(fixture: &Fixture) {
-    write_offline_workspace(|name, text| fixture.write(name, text));
-    fixture.write("MODULE.bazel", "");
+pub(crate) fn write_workspace_with_tests(write: impl Fn(&str, &str)) {
+    write_offline_workspace(&write);
+    write("MODULE.bazel", "");
     let windows = "package(default_visibility = ['//visibility:public'])\n\
                 constraint_setting(name = 'os')\n\
                 constraint_value(name = 'windows', constraint_setting = 'os')";
-    fixture.write("modules/platforms/os/BUILD", windows);
-    fixture.write("modules/rules_shell/shell/BUILD", "");
+    write("modules/platforms/os/BUILD", windows);
+    write("modules/rules_shell/shell/BUILD", "");
     let sh_binary = "def sh_binary(**args): native.filegroup(**args)";
-    fixture.write("modules/rules_shell/shell/sh_binary.bzl", sh_binary);
+    write("modules/rules_shell/shell/sh_binary.bzl", sh_binary);
+}
+
+fn write_workspace_for_tests(fixture: &Fixture) {
+    write_workspace_with_tests(|name, text| fixture.write(name, text));
 }
 
 /// Every flag with an underscore that a sentence or table names for Bazel is one of Bazel's.

@@ -41,6 +41,7 @@ bazel clean; bazel build //... --remote_executor=grpc://127.0.0.1:9092 2>&1 | gr
 id=00000000-0000-4000-8000-000000000001
 bazel clean; ! bazel build -k //... //:failing --noremote_accept_cached --invocation_id=$id
 ringforge bench record ~/by-id --build $id; replay by-id 9092 failing
+ringforge bench replay ~/by-id 127.0.0.1:9093
 fails() { if "$@"; then false; fi; }
 fails ringforge bench record ~/recording --log build.log
 fails ringforge bench record ~/evicted --log build.log --node 127.0.0.1:9093; test ! -e ~/evicted
@@ -77,6 +78,7 @@ fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one
             "secrets or network: 1 more",
             "new: server CPU counts only ringforge (",
             "later actions: 1",
+            "**In the recording:** Failed, so the build may lack later actions: 1",
             "need --all-actions",
             "process 4194305 is gone",
             "Recorded 6 actions",
@@ -100,5 +102,63 @@ fn a_recorded_build_replays_on_other_servers_and_leaves_no_result_for_a_real_one
         let uploaded = report["runs"][0]["uploaded_bytes"].as_u64().unwrap();
         // Each large output is made on the server before an action needs it.
         assert_eq!(uploaded > 1 << 20, name == "cache", "{name}: {report}");
+    }
+}
+
+const CHAINS: &str = r#"
+load(":order.bzl", "chain", "failing_test", "step")
+chain("empty", [{"command": "touch $1"}] * 3)
+chain("equal", [{"command": "echo ok >$1"}] * 3)
+chain("copied", [{}, {"command": "cp $2 $1", "kind": "directory"}, {}])
+chain("bare", [{"command": "ln -s a $1", "kind": "symlink"},
+    {"command": "mkdir -p $1", "kind": "directory"}, {}])
+chain("uncached", [{"tags": ["no-cache"]}, {}])
+chain("local", [{}, {"tags": ["no-remote"]}, {}])
+step(name = "left", srcs = ["a.txt"], command = "echo b >$1")
+step(name = "right", srcs = ["b.txt"], command = "echo a >$1")
+step(name = "data")
+failing_test(name = "retried", srcs = ["data"], flaky = True)
+"#;
+/// Prints the targets, and the longest chain from the log and from the node's records.
+const RECORD_BOTH: &str = r#"
+chain() { rm -rf ~/r; ringforge bench record ~/r "$@" | sed -n 's/.*longest chain: //p'; }
+both() {
+  id=$(cat /proc/sys/kernel/random/uuid)
+  bazel "$@" --execution_log_compact_file=$HOME/b.log --invocation_id=$id || test $1 = test
+  echo "${*:2}: $(chain --log ~/b.log) $(chain --build $id)"
+}
+"#;
+
+#[test]
+fn a_recording_has_the_dependencies_of_the_build_whatever_the_files_contain() {
+    let Some(bazel) = find_installed_program("bazel-9", "bazel") else {
+        return skip("run scripts/install bazel-9");
+    };
+    require_root!();
+    let shell = Shell::with_programs(&[bazel]);
+    let write = |name: &str, text: &str| shell.write(&format!("work/{name}"), text);
+    bazel_9::write_workspace_with_tests(write);
+    let rules = include_str!("replay_order.bzl");
+    for (name, text) in
+        [("BUILD", CHAINS), ("order.bzl", rules), ("a.txt", "a\n"), ("b.txt", "b\n")]
+    {
+        write(name, text);
+    }
+    // A node's records lack local actions, and have one of each repeated action.
+    let rows = [
+        ("build", "empty", "3 3"),
+        ("build", "equal", "3 3"),
+        ("build", "copied", "3 3"),
+        ("build", "bare", "3 3"),
+        ("build", "uncached", "2 2"),
+        ("build", "local", "2 1"),
+        // Each writes the content of the other's source.
+        ("build", "left right", "1 1"),
+        ("test", "retried", "4 2"),
+    ];
+    let builds = rows.map(|(command, targets, _)| format!("both {command} {targets}\n")).concat();
+    let output = shell.run_in_own_network(&format!("{SERVERS}{RECORD_BOTH}{builds}"));
+    for (_, targets, chains) in rows {
+        assert_contains(&output, &[&format!("{targets}: {chains}\n")]);
     }
 }

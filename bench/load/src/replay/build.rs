@@ -90,6 +90,8 @@ impl Run<'_> {
             upload_count: Cell::new(0),
             uploads: RefCell::default(),
         };
+        let has_results = self.recording.actions().iter().any(|action| action.result.is_some());
+        ensure!(build.executes || has_results, "it does not execute, and no result is recorded");
         self.tally.borrow_mut().executes = build.executes;
         let (mut readiness, mut running) = (self.dependencies.start(), FuturesUnordered::new());
         let mut seconds = vec![0.0; self.recording.actions().len()];
@@ -296,7 +298,7 @@ impl Build<'_> {
         };
         let difference =
             text.map(|text| Difference { action: action.name.clone(), is_exit_code, text });
-        tally.borrow_mut().differences.extend(difference.map(|it| (action.node, it)));
+        tally.borrow_mut().differences.extend(difference.map(|it| (action.step, it)));
         Ok(())
     }
 

@@ -54,6 +54,10 @@ impl Calls<'_> {
         let request = reapi::GetCapabilitiesRequest { instance_name: self.instance.to_owned() };
         let all: reapi::ServerCapabilities =
             self.unary(RpcMethod::GetCapabilities, request).await?;
+        let functions = all.cache_capabilities.unwrap_or_default().digest_functions;
+        let blake3 = digest_function_to_proto(DigestFunction::Blake3);
+        let has_function = self.function != DigestFunction::Blake3 || functions.contains(&blake3);
+        ensure!(has_function, "it does not accept BLAKE3, which the recording uses");
         Ok(all.execution_capabilities.is_some_and(|execution| execution.exec_enabled))
     }
 

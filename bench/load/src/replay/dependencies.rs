@@ -6,8 +6,9 @@ use crate::replay::recording::{NodeId, Recording};
 
 pub(super) struct Dependencies<'a> {
     recording: &'a Recording,
+    /// Whether a node is the step of an action.
     is_action: Vec<bool>,
-    /// Whether a node is an action, or needs one.
+    /// Whether it is such a step, or needs one.
     is_generated: Vec<bool>,
     /// Whether a node is an input of an action.
     is_input: Vec<bool>,
@@ -27,7 +28,7 @@ impl<'a> Dependencies<'a> {
     pub(super) fn of(recording: &'a Recording) -> Self {
         let count = recording.node_count();
         let mut is_action = vec![false; count as usize];
-        recording.actions().iter().for_each(|action| is_action[action.node as usize] = true);
+        recording.actions().iter().for_each(|action| is_action[action.step as usize] = true);
         let (mut is_generated, mut edges) = (is_action.clone(), Vec::new());
         for node in 0..count {
             let generated = recording.needs(node).iter().filter(|it| is_generated[**it as usize]);
@@ -36,7 +37,8 @@ impl<'a> Dependencies<'a> {
             is_generated[node as usize] |= edges.len() > before;
         }
         edges.sort_unstable();
-        let mut is_input = is_action.clone();
+        let mut is_input = vec![false; count as usize];
+        recording.actions().iter().for_each(|action| is_input[action.node as usize] = true);
         for node in (0..count).rev() {
             if is_input[node as usize] {
                 recording.needs(node).iter().for_each(|need| is_input[*need as usize] = true);
@@ -64,13 +66,13 @@ impl<'a> Dependencies<'a> {
         let mut pending = vec![0; self.is_action.len()];
         self.edges.iter().for_each(|(_, node)| pending[*node as usize] += 1);
         let actions = self.recording.actions();
-        let ready = (0..actions.len()).filter(|at| pending[actions[*at].node as usize] == 0);
+        let ready = (0..actions.len()).filter(|at| pending[actions[*at].step as usize] == 0);
         Readiness { ready: ready.collect(), pending }
     }
 
     /// Notes that an action has ended.
     pub(super) fn complete(&self, readiness: &mut Readiness, action: usize) {
-        let mut done = vec![self.recording.actions()[action].node];
+        let mut done = vec![self.recording.actions()[action].step];
         while let Some(node) = done.pop() {
             let first = self.edges.partition_point(|edge| edge.0 < node);
             for &(_, waiting) in self.edges[first..].iter().take_while(|edge| edge.0 == node) {
@@ -97,7 +99,7 @@ impl<'a> Dependencies<'a> {
     }
 
     fn action_at(&self, node: NodeId) -> Option<usize> {
-        let find = || self.recording.actions().binary_search_by_key(&node, |it| it.node).ok();
+        let find = || self.recording.actions().binary_search_by_key(&node, |it| it.step).ok();
         self.is_action[node as usize].then(find)?
     }
 }
@@ -126,9 +128,9 @@ mod tests {
                     writer.add_message(format!("{name} {at}").as_bytes(), needs).unwrap()
                 };
                 let root = add("root", &inputs);
-                let node = add("action", &[root]);
-                outputs.push(add("output", &[node]));
-                writer.add_action(RecordedAction { node, ..RecordedAction::default() });
+                let (node, step) = (add("action", &[root]), add("step", &[root]));
+                outputs.push(add("output", &[step]));
+                writer.add_action(RecordedAction { node, step, ..RecordedAction::default() });
                 depths.push(earlier.iter().map(|it| depths[*it]).fold(0.0, f64::max) + 1.0);
                 needed.push(earlier);
             }

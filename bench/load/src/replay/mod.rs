@@ -104,7 +104,8 @@ pub async fn replay(
         fs::write(path, picture).with_context(|| format!("can't write {}", path.display()))
     };
     let dependencies = &Dependencies::of(recording);
-    let mut report = ReplayReport::new(machine::description(), all - left_out, left_out);
+    let mut report =
+        ReplayReport::new(machine::description(), all - left_out, left_out, recording.gaps());
     // A file that can't be written is noticed before the long part.
     draw(report.picture())?;
     for &copies in BTreeSet::from_iter(&options.copies) {

@@ -1,20 +1,21 @@
 //! [`Recording`]: the actions of one build, with all their inputs and results, in a directory.
 //!
-//! Its blobs are the nodes of one graph, and each *needs* some earlier ones:
+//! Its blobs and *steps* are the nodes of one graph, and each *needs* some earlier ones:
 //!
 //! | Node | Needs |
 //! |---|---|
 //! | a Directory or a Tree | its entries |
 //! | an Action | its Command and its input root |
-//! | an output file | the first Action that made it, unless it was an input before |
+//! | a step, which is one run of an Action or only joins others | the nodes that it waits for |
+//! | an output file | the first step that made it, unless it was an input before |
 //! | an ActionResult | its outputs |
 //!
-//! So the graph also has the dependencies of the actions, and grows with the number of distinct
-//! directories, not with the inputs of each action. The file `blobs` has the contents in their
-//! order. The file `graph` is written last, and has a header, a SHA-256 and a [`Graph`].
+//! So the graph grows with the number of distinct directories and sets of inputs, not with the
+//! inputs of each action. The file `blobs` has the contents in their order. The file `graph` is
+//! written last, and has a header, a SHA-256 and a [`Graph`].
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     fs::{self, DirBuilder, File},
     io::{BufReader, Read},
     os::unix::fs::{DirBuilderExt, FileExt},
@@ -26,13 +27,15 @@ use base::digest::{Digest, DigestFunction, Hasher};
 use bytes::Bytes;
 use prost::Message;
 
-const HEADER: &[u8] = b"ringforge recording 1\n";
+use crate::replay::dependencies::Dependencies;
+
+const HEADER: &[u8] = b"ringforge recording 2\n";
 const GRAPH_FILE: &str = "graph";
 const BLOBS_FILE: &str = "blobs";
 const HASH_BYTES: usize = 32;
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The index of a blob.
+/// The index of a blob or a step.
 pub type NodeId = u32;
 
 /// Its arrays are flat, because a large build has millions of nodes.
@@ -49,9 +52,15 @@ struct Graph {
     need_ends: Vec<u64>,
     #[prost(uint32, repeated, tag = "5")]
     needs: Vec<NodeId>,
-    /// In the order of their nodes.
+    /// In the order of their steps.
     #[prost(message, repeated, tag = "6")]
     actions: Vec<RecordedAction>,
+    /// The number of the build's actions that are not among those.
+    #[prost(uint64, tag = "7")]
+    other_actions: u64,
+    /// Whether the dependencies are not from an execution log.
+    #[prost(bool, tag = "8")]
+    is_order_inferred: bool,
 }
 
 #[derive(Message)]
@@ -69,6 +78,9 @@ pub struct RecordedAction {
     /// Whether it has secrets or a network.
     #[prost(bool, tag = "5")]
     pub reaches_outside: bool,
+    /// An Action that was tried again has several.
+    #[prost(uint32, tag = "6")]
+    pub step: NodeId,
 }
 
 pub struct Recording {
@@ -129,6 +141,31 @@ impl Recording {
         &self.graph.actions
     }
 
+    /// The number of actions in its longest chain.
+    pub fn longest_chain(&self) -> u64 {
+        Dependencies::of(self).critical_path(&vec![1.0; self.actions().len()]) as u64
+    }
+
+    /// The ways in which it may differ from the whole build, as sentences.
+    pub fn gaps(&self) -> Vec<String> {
+        let count = |is: fn(&&RecordedAction) -> bool| self.actions().iter().filter(is).count();
+        let counts = [
+            (count(|it| it.exit_code != 0), "Failed, so the build may lack later actions"),
+            (
+                self.graph.other_actions as usize,
+                "Left out, because they were cached, repeated, local or did not end",
+            ),
+            (
+                count(|it| it.result.is_none() && it.exit_code == 0),
+                "Without a cached result in that instance, so their outputs are unknown",
+            ),
+        ];
+        let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+        let inferred = "Some dependencies are inferred from contents; record with --log to get all";
+        let inferred = self.graph.is_order_inferred.then(|| inferred.to_owned());
+        counts.map(|(count, what)| format!("{what}: {count}")).chain(inferred).collect()
+    }
+
     pub const fn function(&self) -> DigestFunction {
         self.function
     }
@@ -153,7 +190,7 @@ impl Recording {
         &self.graph.needs[start as usize..end as usize]
     }
 
-    pub(super) fn read(&self, node: NodeId) -> Result<Bytes> {
+    pub fn read(&self, node: NodeId) -> Result<Bytes> {
         let (start, end) = span(&self.graph.blob_ends, node);
         let mut content = vec![0; (end - start) as usize];
         self.blobs.read_exact_at(&mut content, start).context("reading the recording")?;
@@ -176,10 +213,11 @@ impl Graph {
             let needs = self.needs.get(start as usize..end as usize);
             needs.is_some_and(|needs| needs.iter().all(|need| *need < node))
         };
-        let mut nodes = self.actions.iter().flat_map(|it| it.result.into_iter().chain([it.node]));
+        let mut nodes =
+            self.actions.iter().flat_map(|it| it.result.into_iter().chain([it.node, it.step]));
         (self.hashes.len(), self.need_ends.len()) == (count * HASH_BYTES, count)
             && self.blob_ends.is_sorted()
-            && self.actions.is_sorted_by(|one, next| one.node < next.node)
+            && self.actions.is_sorted_by(|one, next| one.step < next.step)
             && nodes.all(|node| (node as usize) < count)
             && (0..count as NodeId).all(needs_earlier)
     }
@@ -197,7 +235,7 @@ impl RecordingWriter {
     /// The directory must not exist. Only its owner may read it.
     pub fn create(directory: &Path, function: DigestFunction) -> Result<Self> {
         let created = DirBuilder::new().mode(0o700).create(directory);
-        let blobs = created.and_then(|()| File::create(directory.join(BLOBS_FILE)));
+        let blobs = created.and_then(|()| File::create_new(directory.join(BLOBS_FILE)));
         let blobs = blobs.with_context(|| format!("can't create {}", directory.display()))?;
         let graph = Graph { digest_function: function.name().to_owned(), ..Graph::default() };
         let recording = Recording { graph, function, blobs };
@@ -230,6 +268,23 @@ impl RecordingWriter {
         self.recording.write(node, 0, content).map(|()| node)
     }
 
+    pub fn add_step(&mut self, needs: impl IntoIterator<Item = NodeId>) -> NodeId {
+        let needs = Vec::from_iter(BTreeSet::from_iter(needs));
+        self.add(self.recording.function.digest(&[]), &needs)
+    }
+
+    /// A node that waits for all of these, if there are any.
+    pub fn join_steps(&mut self, needs: impl IntoIterator<Item = NodeId>) -> Option<NodeId> {
+        let needs = BTreeSet::from_iter(needs);
+        if needs.len() > 1 { Some(self.add_step(needs)) } else { needs.first().copied() }
+    }
+
+    /// Notes what [`Recording::gaps`] can't tell from the actions.
+    pub const fn set_gaps(&mut self, other_actions: u64, is_order_inferred: bool) {
+        self.recording.graph.other_actions = other_actions;
+        self.recording.graph.is_order_inferred = is_order_inferred;
+    }
+
     pub fn add_action(&mut self, action: RecordedAction) {
         self.recording.graph.actions.push(action);
     }
@@ -253,7 +308,8 @@ mod tests {
         let mut writer = RecordingWriter::create(&directory, DigestFunction::Blake3).unwrap();
         let command = writer.add_message(b"command", &[]).unwrap();
         let node = writer.add_message(b"action", &[command]).unwrap();
-        writer.add_action(RecordedAction { node, ..RecordedAction::default() });
+        let step = writer.add_step([]);
+        writer.add_action(RecordedAction { node, step, ..RecordedAction::default() });
         let open = || Recording::open(&directory, |_, _| ());
         assert!(open().err().unwrap().to_string().contains("not a finished recording"));
         writer.finish().unwrap();

@@ -15,6 +15,8 @@ use crate::{
 
 /// A server is saturated if more copies raise its throughput by less than this factor.
 const GAIN_MIN: f64 = 1.1;
+/// That needs a run with this many times the copies: a few more add little to any server.
+const STEP_MIN: f64 = 1.5;
 /// The client has one thread. Above this share of it, calls wait for the client.
 const CLIENT_SHARE_MAX: f64 = 0.8;
 const LISTED_DIFFERENCES_MAX: usize = 10;
@@ -129,7 +131,13 @@ impl RunReport {
     }
 
     fn first_cells(&self) -> String {
-        format!("| {} | {} | {} |", text(&self.server), self.copies, self.kind())
+        let mark = if self.has_recorded_exit_codes() { "" } else { ", **other exit codes**" };
+        format!("| {} | {} | {}{mark} |", text(&self.server), self.copies, self.kind())
+    }
+
+    /// Otherwise its times are those of other work: a command that fails may end at once.
+    fn has_recorded_exit_codes(&self) -> bool {
+        !self.differences.iter().any(|difference| difference.is_exit_code)
     }
 
     fn row(&self) -> String {
@@ -198,6 +206,8 @@ pub struct ReplayReport {
     actions: usize,
     /// Those with secrets or a network that were not.
     left_out_actions: usize,
+    /// The ways in which the recording may differ from the whole build.
+    recording_gaps: Vec<String>,
     runs: Vec<RunReport>,
     /// By server: the number of cold copies beyond which its throughput hardly grows.
     saturated_at: BTreeMap<String, usize>,
@@ -208,8 +218,13 @@ pub struct ReplayReport {
 }
 
 impl ReplayReport {
-    pub(super) fn new(machine: String, actions: usize, left_out_actions: usize) -> Self {
-        Self { machine, actions, left_out_actions, ..Self::default() }
+    pub(super) fn new(
+        machine: String,
+        actions: usize,
+        left_out_actions: usize,
+        recording_gaps: Vec<String>,
+    ) -> Self {
+        Self { machine, actions, left_out_actions, recording_gaps, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, server: &str, run: Result<RunReport>) {
@@ -217,8 +232,8 @@ impl ReplayReport {
             Ok(run) => self.runs.push(run),
             Err(error) => drop(self.failures.insert(server.to_owned(), format!("{error:#}"))),
         }
-        let points =
-            Vec::from_iter(self.cold_runs(server).map(|it| (it.copies, it.builds_per_hour)));
+        let runs = self.cold_runs(server).filter(|it| it.client_cpu_share <= CLIENT_SHARE_MAX);
+        let points = Vec::from_iter(runs.map(|it| (it.copies, it.builds_per_hour)));
         match saturation(&points) {
             Some(copies) => self.saturated_at.insert(server.to_owned(), copies),
             None => self.saturated_at.remove(server),
@@ -237,12 +252,13 @@ impl ReplayReport {
 
     /// Whether all runs have ended, with the recorded exit codes.
     pub fn is_faithful(&self) -> bool {
-        let mut differences = self.runs.iter().flat_map(|run| &run.differences);
-        self.failures.is_empty() && !differences.any(|difference| difference.is_exit_code)
+        self.failures.is_empty() && self.runs.iter().all(RunReport::has_recorded_exit_codes)
     }
 
+    /// Those with the recorded exit codes.
     fn cold_runs(&self, server: &str) -> impl Iterator<Item = &RunReport> {
-        self.runs.iter().filter(move |run| run.server == server && !run.is_cached)
+        let runs = self.runs.iter().filter(move |run| run.server == server && !run.is_cached);
+        runs.filter(|run| run.has_recorded_exit_codes())
     }
 
     /// The first run of each server.
@@ -251,7 +267,7 @@ impl ReplayReport {
     }
 
     pub fn markdown(&self) -> String {
-        let mut out = format!("{} actions, from a client with {}\n\n", self.actions, self.machine);
+        let mut out = format!("Actions: {}. Client: {}\n\n", self.actions, self.machine);
         out += "| server | copies | run | build time | critical path | builds per hour | queue | \
             inputs | execution | outputs | server CPU | uploaded | downloaded |\n|---|---:|---|";
         out += &format!("{}\n", "---:|".repeat(10));
@@ -274,15 +290,19 @@ impl ReplayReport {
         let failed = |(server, why): (&String, &String)| {
             format!("**{} has failed:** {}", text(server), text(why))
         };
-        let mut notes = Vec::from_iter(failures.map(failed));
+        let gaps = self.recording_gaps.iter().map(|gap| format!("**In the recording:** {gap}"));
+        let mut notes = Vec::from_iter(failures.map(failed).chain(gaps));
         for server in self.first_runs().map(|run| &run.server) {
             let name = text(server);
             match (self.saturated_at.get(server), self.cold_runs(server).skip(1).last()) {
                 (Some(copies), _) => notes.push(format!(
-                    "{name} saturates at {copies} concurrent builds: more add less than a tenth"
+                    "{name} saturates at {copies} ×: more copies add less than a tenth"
                 )),
                 (None, Some(last)) => {
-                    notes.push(format!("{name} still gains throughput at {} builds", last.copies));
+                    notes.push(format!(
+                        "{name}: the runs up to {} × show no saturation",
+                        last.copies
+                    ));
                 }
                 (None, None) => {}
             }
@@ -293,7 +313,7 @@ impl ReplayReport {
         }
         if self.left_out_actions > 0 {
             let count = self.left_out_actions;
-            notes.push(format!("**Left out,** for their secrets or network: {count} more actions"));
+            notes.push(format!("**Left out,** for their secrets or network: {count} more"));
         }
         let is_first = |run: &RunReport| self.first_runs().any(|it| std::ptr::eq(it, run));
         notes.extend(self.runs.iter().flat_map(|run| run.notes(is_first(run))));
@@ -324,7 +344,8 @@ impl ReplayReport {
 
 /// `points`: copies and throughput, by ascending copies.
 fn saturation(points: &[(usize, f64)]) -> Option<usize> {
-    let mut earlier = points.iter().enumerate().take(points.len().saturating_sub(1));
+    let last = points.last()?.0 as f64;
+    let mut earlier = points.iter().enumerate().filter(|(_, it)| STEP_MIN * it.0 as f64 <= last);
     let found =
         earlier.find(|(at, point)| points[at + 1..].iter().all(|it| it.1 < GAIN_MIN * point.1));
     found.map(|(_, point)| point.0)
@@ -345,6 +366,33 @@ mod tests {
         ] {
             let points = Vec::from_iter((1..).zip(rates.iter().copied()));
             assert_eq!(saturation(&points), expected, "{rates:?}");
+        }
+        assert_eq!(saturation(&[(20, 200.0), (21, 210.0)]), None);
+        assert_eq!(saturation(&[(20, 200.0), (21, 210.0), (30, 205.0)]), Some(20));
+    }
+
+    #[test]
+    fn a_run_with_other_exit_codes_or_a_busy_client_shows_no_saturation() {
+        for (is_exit_code, client_ms, is_saturated) in
+            [(false, 100, true), (true, 100, false), (false, 900, false)]
+        {
+            let mut report = ReplayReport::default();
+            for copies in [1, 2] {
+                let (action, text) = Default::default();
+                let differences = [(0, Difference { action, is_exit_code, text })].into();
+                let times = RunTimes {
+                    wall: Duration::from_secs(copies),
+                    client_cpu: Duration::from_millis(client_ms * copies),
+                    server_cpu: None,
+                    builds: vec![(1.0, 1.0); copies as usize],
+                };
+                let (run, tally) =
+                    (("a", copies as usize, false), Tally { differences, ..Tally::default() });
+                report.add("a", Ok(RunReport::new(run, &times, tally, &Traffic::default())));
+            }
+            let text = report.markdown();
+            assert_eq!(text.contains("a saturates at 1 ×"), is_saturated, "{text}");
+            assert_eq!(text.contains("**other exit codes** |"), is_exit_code, "{text}");
         }
     }
 

@@ -2,6 +2,7 @@
 //! once. The uploaded blobs stay on the servers, and the output says so. Its subcommands record and
 //! replay a real build.
 
+mod order;
 mod quick_look;
 mod record;
 mod recorder;

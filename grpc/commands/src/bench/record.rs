@@ -1,6 +1,9 @@
 //! `ringforge bench record`: finds the actions that a build has executed, for the [`Recorder`].
 
-use crate::bench::recorder::{ExecutedAction, Recorder};
+use crate::bench::{
+    order::{InferredOrder, LoggedOrder, Order},
+    recorder::{ExecutedAction, Recorder},
+};
 use anyhow::{Context, anyhow, bail, ensure};
 use base::{
     digest::{Digest, DigestFunction},
@@ -47,6 +50,7 @@ pub(crate) struct RecordArguments {
 /// The executed actions of a build, each after those that made its inputs.
 struct Listing {
     actions: Vec<ExecutedAction>,
+    order: Order,
     instance: String,
     /// Those that were cached, ran on the client, or have no exit code.
     others: u64,
@@ -55,7 +59,7 @@ struct Listing {
 pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
     let RecordArguments { directory, log, build, .. } = arguments;
     let mut node = NodeClient::open(&arguments.node)?;
-    let Listing { actions, instance, others } = match (log, build) {
+    let Listing { actions, order, instance, others } = match (log, build) {
         (Some(log), _) => list_log(&node, log).await?,
         (None, id) => list_build(&node, id.clone().unwrap_or_default()).await?,
     };
@@ -65,8 +69,9 @@ pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
     if instance != node.instance {
         node = NodeClient::in_instance(&arguments.node, instance)?;
     }
-    let writer = RecordingWriter::create(directory, first.digest.function())?;
-    let recording = match Recorder::new(&node, writer).record(&actions).await {
+    let mut writer = RecordingWriter::create(directory, first.digest.function())?;
+    writer.set_gaps(others, matches!(order, Order::Inferred(_)));
+    let recording = match Recorder::new(&node, writer, order).record(&actions).await {
         Ok(recording) => recording,
         Err(error) => {
             // It was created above, and is of no use.
@@ -77,17 +82,11 @@ pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
     let (all, name) = (recording.actions(), shell_word(&directory.to_string_lossy()));
     let size = format_size(recording.bytes());
     let mut text = format!("Recorded {} actions and {size} in {name}.\n", all.len());
-    let outside = all.iter().filter(|it| it.reaches_outside).count() as u64;
-    let unknown = all.iter().filter(|it| it.result.is_none() && it.exit_code == 0).count() as u64;
-    let failed = all.iter().filter(|it| it.exit_code != 0).count() as u64;
-    for (count, what) in [
-        (failed, "Failed, so the build may lack later actions"),
-        (others, "Left out, because they were cached, ran on the client or did not end"),
-        (outside, "Replayed only with --all-actions, because they have secrets or a network"),
-        (unknown, "Without a cached result, so that nothing waits for their outputs"),
-    ] {
-        text.extend((count > 0).then(|| format!("{what}: {count}\n")));
-    }
+    text += &format!("Actions in the longest chain: {}\n", recording.longest_chain());
+    text.extend(recording.gaps().into_iter().map(|gap| gap + "\n"));
+    let outside = all.iter().filter(|it| it.reaches_outside).count();
+    let only = "Replayed only with --all-actions, because they have secrets or a network";
+    text.extend((outside > 0).then(|| format!("{only}: {outside}\n")));
     text += "It has your source code, and the variables of each action. Protect it like those.\n";
     output::print_text(&format!("{text}Next: ringforge bench replay {name} SERVER...\n"))
 }
@@ -112,7 +111,8 @@ async fn list_log(node: &NodeClient, path: &Path) -> anyhow::Result<Listing> {
         });
     }
     let others = (log.actions.len() - actions.len()) as u64;
-    Ok(Listing { actions, instance: node.instance.clone(), others })
+    let order = Order::Logged(LoggedOrder::new(log).into());
+    Ok(Listing { actions, order, instance: node.instance.clone(), others })
 }
 
 async fn list_build(node: &NodeClient, id: String) -> anyhow::Result<Listing> {
@@ -149,5 +149,6 @@ async fn list_build(node: &NodeClient, id: String) -> anyhow::Result<Listing> {
     }
     let counts = summary.counts.unwrap_or_default();
     let others = (counts.hits + counts.misses).saturating_sub(actions.len() as u64);
-    Ok(Listing { actions, instance: summary.instance_name, others })
+    let order = Order::Inferred(InferredOrder::default());
+    Ok(Listing { actions, order, instance: summary.instance_name, others })
 }

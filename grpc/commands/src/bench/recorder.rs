@@ -1,9 +1,10 @@
 //! [`Recorder`]: copies actions from a server into a recording.
 //!
 //! 1. For a group of actions, fetch their results and all messages that the recording lacks.
-//! 2. Add each action's nodes in order: its inputs, itself, its outputs and its result.
+//! 2. Add each action's nodes in order: its inputs, itself, its step, its outputs and its result.
 //! 3. After the last group, download all files.
 
+use crate::bench::order::Order;
 use action::foreign_properties::reaches_outside;
 use anyhow::{Context, Result, anyhow, ensure};
 use base::{
@@ -43,6 +44,7 @@ pub(super) struct ExecutedAction {
 pub(super) struct Recorder<'a> {
     node: &'a NodeClient,
     writer: RecordingWriter,
+    order: Order,
     /// Those of the present group.
     messages: HashMap<Digest, Bytes>,
     /// The nodes whose contents are still to be written.
@@ -50,8 +52,8 @@ pub(super) struct Recorder<'a> {
 }
 
 impl<'a> Recorder<'a> {
-    pub(super) fn new(node: &'a NodeClient, writer: RecordingWriter) -> Self {
-        Self { node, writer, messages: HashMap::new(), files: HashMap::new() }
+    pub(super) fn new(node: &'a NodeClient, writer: RecordingWriter, order: Order) -> Self {
+        Self { node, writer, order, messages: HashMap::new(), files: HashMap::new() }
     }
 
     pub(super) async fn record(mut self, actions: &[ExecutedAction]) -> Result<Recording> {
@@ -126,11 +128,8 @@ impl<'a> Recorder<'a> {
         Ok(())
     }
 
-    /// Step 2. A test that Bazel has tried twice is one action.
+    /// Step 2.
     fn add_action(&mut self, action: &ExecutedAction, result: Option<ActionResult>) -> Result<()> {
-        if self.writer.find_message(action.digest).is_some() {
-            return Ok(());
-        }
         let message: Action = self.message(action.digest)?;
         let command_digest = self.parse(&message.command_digest)?;
         let command: Command = self.message(command_digest)?;
@@ -138,15 +137,20 @@ impl<'a> Recorder<'a> {
         secrets.learn_credentials(&command);
         #[expect(deprecated, reason = "clients before REAPI 2.2 set only this one")]
         let platform = message.platform.as_ref().or(command.platform.as_ref());
-        let needs = [
-            self.add_message(command_digest, &[])?,
-            self.add_directory(self.parse(&message.input_root_digest)?, 0)?,
-        ];
+        let root = self.parse(&message.input_root_digest)?;
+        let needs = [self.add_message(command_digest, &[])?, self.add_directory(root, 0)?];
         let node = self.add_message(action.digest, &needs)?;
-        let result = result.map(|result| self.add_result(node, result)).transpose()?;
+        let step = match &mut self.order {
+            Order::Logged(order) => order.add_step(&mut self.writer),
+            Order::Inferred(order) => {
+                order.add_step(&mut self.writer, &self.files, &command, root)?
+            }
+        };
+        let result = result.map(|result| self.add_result(step, result)).transpose()?;
         self.writer.add_action(RecordedAction {
             name: action.name.clone(),
             node,
+            step,
             result,
             exit_code: action.exit_code,
             reaches_outside: !secrets.is_empty() || reaches_outside(platform),
@@ -167,19 +171,19 @@ impl<'a> Recorder<'a> {
         self.add_message(digest, &needs)
     }
 
-    fn add_result(&mut self, action: NodeId, mut result: ActionResult) -> Result<NodeId> {
+    fn add_result(&mut self, step: NodeId, mut result: ActionResult) -> Result<NodeId> {
         result.execution_metadata = None;
         result.output_directories.retain(|directory| directory.tree_digest.is_some());
         let logs = [&result.stdout_digest, &result.stderr_digest];
         let files = result.output_files.iter().map(|file| &file.digest);
         let logs = logs.into_iter().filter(|log| log.is_some());
-        let mut needs = self.add_files(files.chain(logs), &[action])?;
+        let mut needs = self.add_files(files.chain(logs), &[step])?;
         for directory in &mut result.output_directories {
             directory.root_directory_digest = None;
             let digest = self.parse(&directory.tree_digest)?;
             let Tree { root, children } = self.message(digest)?;
             let files = root.iter().chain(&children).flat_map(|directory| &directory.files);
-            let files = self.add_files(files.map(|file| &file.digest), &[action])?;
+            let files = self.add_files(files.map(|file| &file.digest), &[step])?;
             needs.push(self.add_message(digest, &files)?);
         }
         self.writer.add_message(&result.encode_to_vec(), &needs)

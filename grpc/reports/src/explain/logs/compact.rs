@@ -154,7 +154,6 @@ struct LogReader<'a> {
     texts: &'a mut LogTexts,
     /// By the IDs in the file.
     entries: HashMap<u32, EntryId>,
-    directories: HashMap<EntryId, String>,
     bytes_max: usize,
 }
 
@@ -165,8 +164,8 @@ pub fn read(
     bytes_max: usize,
 ) -> io::Result<ExecutionLog> {
     let mut stream = BufReader::new(zstd::Decoder::with_buffer(compressed)?);
-    let (log, entries, directories) = Default::default();
-    let mut reader = LogReader { log, texts, entries, directories, bytes_max };
+    let (log, entries) = Default::default();
+    let mut reader = LogReader { log, texts, entries, bytes_max };
     while !stream.fill_buf()?.is_empty() {
         let length = read_length(&mut stream)?;
         reader.check_memory(length)?;
@@ -221,7 +220,7 @@ impl LogReader<'_> {
                 files.push(self.add_file(&format!("{path}/{}", file.path), &file));
             }
             let set = self.log.add_set(files);
-            self.directories.insert(set, repair_utf8(&path).into_owned());
+            self.log.directories.insert(set, repair_utf8(&path).into_owned());
             set
         } else if let Some(NameAndValue { name, value }) = entry.unresolved_symlink {
             self.log.add_file(self.texts, &name, &format!("symlink to {value:?}"))
@@ -268,7 +267,7 @@ impl LogReader<'_> {
         for output in &spawn.outputs {
             let path = self.entries.get(&id(output)).and_then(|entry| {
                 let file = self.log.file(*entry).map(|(path, _)| &**path);
-                file.or_else(|| self.directories.get(entry).map(String::as_str))
+                file.or_else(|| self.log.directories.get(entry).map(String::as_str))
             });
             let path = self.texts.share(path.unwrap_or(&output.missing_path));
             self.log.bytes += size_of::<[usize; 8]>() + path.len();

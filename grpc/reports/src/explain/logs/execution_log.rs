@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 128;
 const EMPTY_FILE: &str = "empty file";
 
 /// The index of a file or a set. The members of a set come before it.
-pub(crate) type EntryId = u32;
+pub type EntryId = u32;
 
 /// Texts of logs, each kept once: actions share most of their inputs.
 #[derive(Default)]
@@ -52,6 +52,8 @@ pub struct ExecutionLog {
     pub bytes: usize,
     /// The latest file with each path.
     pub(crate) files: HashMap<Rc<str>, EntryId>,
+    /// The paths of the sets that are directories. Only compact logs have them.
+    pub(crate) directories: HashMap<EntryId, String>,
     /// The targets of symlinks that Bazel made without a command.
     pub(crate) symlinks: HashMap<Rc<str>, Rc<str>>,
     /// Actions by each output, by the contents of each, and by the first without its configuration.
@@ -65,6 +67,13 @@ pub struct ExecutionLog {
 pub(crate) enum LogEntry {
     File { path: Rc<str>, content: Rc<str> },
     Set(Box<[EntryId]>),
+}
+
+/// Where an entry comes from.
+pub enum Origin<'a> {
+    /// The place of the action that has made it, if any has.
+    Producer(Option<usize>),
+    Members(&'a [EntryId]),
 }
 
 /// An action as Bazel logs it.
@@ -86,7 +95,7 @@ pub struct LoggedAction {
     pub(crate) environment: Vec<[Rc<str>; 2]>,
     pub(crate) platform: Vec<[Rc<str>; 2]>,
     /// The declared outputs.
-    pub(crate) outputs: Vec<Rc<str>>,
+    pub outputs: Vec<Rc<str>>,
     pub inputs: EntryId,
     pub produced: EntryId,
 }
@@ -262,6 +271,16 @@ impl ExecutionLog {
         let by_name = || self.by_named_content.get(&(last_segment(path).into(), content.into()));
         let by_content = || self.by_content.get(content).or_else(by_name);
         by_path.or_else(|| by_content().filter(|_| is_output(path))).copied()
+    }
+
+    pub fn origin(&self, entry: EntryId) -> Origin<'_> {
+        let of_directory = || self.producer(self.directories.get(&entry)?, "");
+        match &self.entries[entry as usize] {
+            LogEntry::File { path, content } => Origin::Producer(self.producer(path, content)),
+            LogEntry::Set(members) => {
+                of_directory().map_or(Origin::Members(members), |it| Origin::Producer(Some(it)))
+            }
+        }
     }
 
     /// The test whose log an action turns into a report, if that test has missed.
