@@ -6,7 +6,7 @@
 //! input, if `bytecode_check.rs` confirms it. Whatever it leaves alone is only compiled again.
 //!
 //! It also removes the source's path, which Python replaces anyway when it imports a module. Each
-//! of Bazel's tests has its libraries at another path, and so they all share one check and one blob.
+//! of Bazel's tests has its libraries at another path, and yet all share one check and one blob.
 //!
 //! Python can be told not to check such hashes, so the node also does, before each run. A run that
 //! then changes such a source, even for a moment, is repeated without the state. A command that

@@ -97,8 +97,8 @@ impl LoggedOrder {
 }
 
 /// From the actions alone. In the output directory of Bazel or Buck2, a path has one producer. Any
-/// other input there, such as a runfile, waits for the first action that made its content. So do all
-/// inputs of other tools, which use one path for many outputs.
+/// other input there, such as a runfile, waits for the first action that made its content. So do
+/// all inputs of other tools, which use one path for many outputs.
 #[derive(Default)]
 pub(super) struct InferredOrder {
     outputs: Outputs,
