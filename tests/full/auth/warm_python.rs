@@ -230,29 +230,26 @@ async fn another_python_among_the_inputs_starts_without_the_bytecode() {
 }
 
 #[tokio::test]
-async fn commands_that_have_a_module_at_different_paths_share_its_check_and_its_blob() {
+async fn commands_that_have_a_module_at_different_paths_share_its_check() {
     require_root!();
     let node = Node::temporary(&[]);
     let client = node.client().await;
     let long = "d".repeat(250);
-    let mut hashes = Vec::new();
     for (directory, checked) in [("a", 2), ("bb", 1), (&long, 2), ("ü", 2)] {
+        // Unlike an import, `run_path` leaves the path that is in the bytecode.
         let script = format!(
-            "find /tmp -name 'kept.*' -exec cat {{}} + | cksum
-            PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH={directory} /usr/bin/python3 -S -v \
-            -c 'import warned, kept' 2>/tmp/log; grep -c 'object from .*kept.*pyc' /tmp/log || :"
+            "PYTHONPYCACHEPREFIX=/tmp/pyc PYTHONPATH={directory} /usr/bin/python3 -S -v \
+            -c 'import warned, kept, runpy; runpy.run_path(kept.__cached__)' 2>/tmp/log
+            grep -c 'object from .*kept.*pyc' /tmp/log || :"
         );
-        let kept = "print((lambda: 0).__code__.co_filename == __file__)";
+        let kept = "print((lambda: 0).__code__.co_filename.split('/')[-2:-1])";
         let modules = InputTree::new().file("kept.py", kept).file("warned.py", "1 is 2");
         let inputs = InputTree::new().directory(directory, modules);
         let report = warm_start(&client.run(&job(&script).inputs(inputs.clone())).await);
         assert_eq!((report.modules_checked, report.modules_not_kept), (checked, 1), "{directory}");
         let output = client.stdout(&job(&script).inputs(inputs.file("new", ""))).await;
-        let (hash, rest) = output.split_once('\n').unwrap();
-        assert_eq!(rest, "True\n1\n", "{directory}");
-        hashes.push(hash.to_owned());
+        assert_eq!(output, format!("['{directory}']\n['{directory}']\n1\n"));
     }
-    assert_eq!(hashes[0], hashes[1]);
 }
 
 #[tokio::test]

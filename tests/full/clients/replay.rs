@@ -116,8 +116,8 @@ chain("uncached", [{"tags": ["no-cache"]}, {}])
 chain("local", [{}, {"tags": ["no-remote"]}, {}])
 step(name = "left", srcs = ["a.txt"], command = "echo b >$1")
 step(name = "right", srcs = ["b.txt"], command = "echo a >$1")
-step(name = "data")
-failing_test(name = "retried", srcs = ["data"], flaky = True)
+step(name = "test_data")
+failing_test(name = "retried", srcs = ["test_data"], flaky = True)
 "#;
 /// Prints the targets, and the longest chain from the log and from the node's records.
 const RECORD_BOTH: &str = r#"
@@ -156,8 +156,12 @@ fn a_recording_has_the_dependencies_of_the_build_whatever_the_files_contain() {
         ("build", "left right", "1 1"),
         ("test", "retried", "4 2"),
     ];
+    // Bazel's order of this log ignores runfiles.
+    let json = "bazel clean; bazel test retried --execution_log_json_file=$HOME/b.json || :
+        echo json: $(chain --log ~/b.json)";
     let builds = rows.map(|(command, targets, _)| format!("both {command} {targets}\n")).concat();
-    let output = shell.run_in_own_network(&format!("{SERVERS}{RECORD_BOTH}{builds}"));
+    let output = shell.run_in_own_network(&format!("{SERVERS}{RECORD_BOTH}{builds}{json}"));
+    assert_contains(&output, &["json: 4\n"]);
     for (_, targets, chains) in rows {
         assert_contains(&output, &[&format!("{targets}: {chains}\n")]);
     }

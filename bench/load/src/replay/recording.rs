@@ -58,7 +58,7 @@ struct Graph {
     /// The number of the build's actions that are not among those.
     #[prost(uint64, tag = "7")]
     other_actions: u64,
-    /// Whether the dependencies are not from an execution log.
+    /// Whether the dependencies are not from a compact execution log.
     #[prost(bool, tag = "8")]
     is_order_inferred: bool,
 }
@@ -161,7 +161,7 @@ impl Recording {
             ),
         ];
         let counts = counts.into_iter().filter(|(count, _)| *count > 0);
-        let inferred = "Some dependencies are inferred from contents; record with --log to get all";
+        let inferred = "Some dependencies are inferred from contents; only a compact log has all";
         let inferred = self.graph.is_order_inferred.then(|| inferred.to_owned());
         counts.map(|(count, what)| format!("{what}: {count}")).chain(inferred).collect()
     }

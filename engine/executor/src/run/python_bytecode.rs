@@ -5,9 +5,6 @@
 //! the node rewrites the header of each new file below `PYTHONPYCACHEPREFIX` whose source is an
 //! input, if `bytecode_check.rs` confirms it. Whatever it leaves alone is only compiled again.
 //!
-//! It also removes the source's path, which Python replaces anyway when it imports a module. Each
-//! of Bazel's tests has its libraries at another path, and yet all share one check and one blob.
-//!
 //! Python can be told not to check such hashes, so the node also does, before each run. A run that
 //! then changes such a source, even for a moment, is repeated without the state. A command that
 //! always does so gets no hash for that source, and thus runs once.
@@ -24,7 +21,7 @@ use siphasher::sip::{SipHasher13, SipHasher24};
 use std::{
     fs::File,
     io::{self, Read},
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
 };
 
 /// The magic numbers with which Python 3.7 got hashes, and 3.11 another hash function.
@@ -50,9 +47,11 @@ pub(super) struct NewBytecode<'a> {
     pub(super) level: u8,
 }
 
-/// A source, and its bytecode as a state would keep it: with the source's hash, without its path.
+/// What a check gets for a file.
 pub(super) struct Module {
     pub(super) source: Vec<u8>,
+    /// With the source's hash in place of its time, and without its path. Each of Bazel's tests has
+    /// its libraries at another path, and yet all get equal bytes.
     pub(super) code: Vec<u8>,
 }
 
@@ -129,9 +128,10 @@ impl<'a> Bytecode<'a> {
         if has_hash { file.write_all_at(&OUTDATED_TIME, 4) } else { Ok(()) }
     }
 
-    /// `None` unless the bytecode has a time.
+    /// `None` unless the bytecode has a time, and no second name that would get its hash too.
     pub(super) fn read_module(&self, file: &NewBytecode<'_>) -> Option<Module> {
-        let mut code = read(self.scratch, file.path, OFlags::RDONLY)?.1;
+        let (opened, mut code) = read(self.scratch, file.path, OFlags::RDONLY)?;
+        opened.metadata().ok().filter(|it| it.nlink() == 1)?;
         let [magic, ..] = header(&code).filter(|[_, flags, ..]| *flags == 0)?;
         let source = read(self.exec_root, &file.source, OFlags::RDONLY)?.1;
         let hash = source_hash(magic, &source)?;
@@ -141,14 +141,10 @@ impl<'a> Bytecode<'a> {
         Some(Module { source, code })
     }
 
-    /// Replaces the file at `path` with a confirmed module. The header goes last, so that a
-    /// part of one is never valid.
+    /// Gives the file at `path` the header of its module.
     pub(super) fn bind(&self, path: &str, module: &Module) -> io::Result<()> {
         let (file, _) = read(self.scratch, path, OFlags::RDWR).ok_or(io::ErrorKind::NotFound)?;
-        let (header, body) = module.code.split_at(HEADER_BYTES);
-        file.write_all_at(body, HEADER_BYTES as u64)?;
-        file.set_len(module.code.len() as u64)?;
-        file.write_all_at(header, 0)
+        file.write_all_at(&module.code[..HEADER_BYTES], 0)
     }
 
     /// Removes the staged files that have the hash of another source than the input. Returns the

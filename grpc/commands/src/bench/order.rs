@@ -42,8 +42,8 @@ impl Outputs {
     }
 }
 
-/// From an execution log, which has the true path of each input. It also has the actions that were
-/// cached or ran on the client, so dependencies through those remain.
+/// From a compact execution log, which has the true path of each input. It also has the actions
+/// that were cached or ran on the client, so dependencies through those remain.
 #[derive(Default)]
 pub(super) struct LoggedOrder {
     log: ExecutionLog,

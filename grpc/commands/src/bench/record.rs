@@ -93,7 +93,11 @@ pub(crate) async fn record(arguments: &RecordArguments) -> anyhow::Result<()> {
 
 async fn list_log(node: &NodeClient, path: &Path) -> anyhow::Result<Listing> {
     let log = read_log(path, &mut LogTexts::default())?;
-    let runs = Vec::from_iter(log.actions.iter().filter_map(|it| Some((it, it.remote.as_ref()?))));
+    let runs = log.actions.iter().filter_map(|it| Some((it, it.remote.as_ref()?)));
+    let mut runs = Vec::from_iter(runs);
+    // JSON has neither the order of the build, nor the targets of runfiles and symlinks.
+    let is_json = runs.iter().all(|(action, _)| action.hash.is_empty());
+    runs.sort_by_key(|(_, run)| &run.start_time);
     // A log's digests do not name their function. Another one's blob is absent.
     let mut function = DigestFunction::Sha256;
     if let Some((_, run)) = runs.first() {
@@ -111,7 +115,10 @@ async fn list_log(node: &NodeClient, path: &Path) -> anyhow::Result<Listing> {
         });
     }
     let others = (log.actions.len() - actions.len()) as u64;
-    let order = Order::Logged(LoggedOrder::new(log).into());
+    let order = match is_json {
+        true => Order::Inferred(InferredOrder::default()),
+        false => Order::Logged(LoggedOrder::new(log).into()),
+    };
     Ok(Listing { actions, order, instance: node.instance.clone(), others })
 }
 

@@ -281,7 +281,7 @@ impl LogReader<'_> {
             mnemonic: self.texts.share(&spawn.mnemonic),
             label: self.texts.share(&spawn.label),
             progress: String::new(),
-            remote: RemoteRun::new(&spawn.runner, &hash, size_bytes, spawn.exit_code),
+            remote: RemoteRun::new(&spawn.runner, &hash, size_bytes, spawn.exit_code, ""),
             hash,
             was_cached: spawn.cache_hit,
             is_cacheable: spawn.cacheable && spawn.remote_cacheable,

@@ -105,6 +105,8 @@ pub struct RemoteRun {
     pub hash: String,
     pub size_bytes: i64,
     pub exit_code: i32,
+    /// A text that sorts as the times do. Only JSON has it, whose entries Bazel reorders.
+    pub start_time: String,
 }
 
 impl RemoteRun {
@@ -113,9 +115,12 @@ impl RemoteRun {
         hash: &str,
         size_bytes: i64,
         exit_code: i32,
+        start_time: &str,
     ) -> Option<Box<Self>> {
+        // The digits after the second vary in number.
+        let start_time = start_time.trim_end_matches('Z').to_owned();
         (runner == "remote" && size_bytes > 0)
-            .then(|| Box::new(Self { hash: hash.to_owned(), size_bytes, exit_code }))
+            .then(|| Box::new(Self { hash: hash.to_owned(), size_bytes, exit_code, start_time }))
     }
 }
 

@@ -29,6 +29,7 @@ struct SpawnExec {
     runner: String,
     digest: LoggedDigest,
     timeout_millis: Value,
+    metrics: Value,
 }
 
 #[derive(Default, Deserialize)]
@@ -87,6 +88,7 @@ pub(super) fn read(reader: impl Read, texts: &mut LogTexts) -> io::Result<Execut
                 &spawn.digest.hash,
                 number(&spawn.digest.size_bytes),
                 spawn.exit_code,
+                spawn.metrics["startTime"].as_str().unwrap_or_default(),
             ),
             was_cached: spawn.cache_hit,
             is_cacheable: ![spawn.cacheable, spawn.remote_cacheable].contains(&Some(false)),
