@@ -157,7 +157,8 @@ fn a_recording_has_the_dependencies_of_the_build_whatever_the_files_contain() {
         ("test", "retried", "4 2"),
     ];
     // Bazel's order of this log ignores runfiles.
-    let json = "bazel clean; bazel test retried --execution_log_json_file=$HOME/b.json || :
+    let json = "bazel clean
+        bazel test retried --noremote_accept_cached --execution_log_json_file=$HOME/b.json || :
         echo json: $(chain --log ~/b.json)";
     let builds = rows.map(|(command, targets, _)| format!("both {command} {targets}\n")).concat();
     let output = shell.run_in_own_network(&format!("{SERVERS}{RECORD_BOTH}{builds}{json}"));
