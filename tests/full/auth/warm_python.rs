@@ -278,3 +278,18 @@ Loader.source_to_code = lambda _, text, path: compile(text.replace(b'1', b'2'), 
         assert_eq!((report.modules_checked, report.modules_not_kept), expected, "{step}");
     }
 }
+
+#[tokio::test]
+async fn bytecode_with_a_second_name_gets_no_hash() {
+    require_root!();
+    let node = Node::temporary(&[]);
+    let client = node.client().await;
+    let script = "export PYTHONPYCACHEPREFIX=/tmp/pyc; python='/usr/bin/python3 -S'
+        if [ -e link ]; then
+            f=$($python -c 'import m; print(m.__cached__)' | tail -n 1); ln $f ${f%.pyc}.opt-1.pyc
+        else $python -O -c 'import m'; fi";
+    for (file, expected) in [("link", ""), ("other", "False\n")] {
+        let inputs = InputTree::new().file("m.py", "print(__debug__)").file(file, "");
+        assert_eq!(client.stdout(&job(script).inputs(inputs)).await, expected);
+    }
+}

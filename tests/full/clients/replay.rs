@@ -113,11 +113,12 @@ chain("copied", [{}, {"command": "cp $2 $1", "kind": "directory"}, {}])
 chain("bare", [{"command": "ln -s a $1", "kind": "symlink"},
     {"command": "mkdir -p $1", "kind": "directory"}, {}])
 chain("uncached", [{"tags": ["no-cache"]}, {}])
+chain("linked", [{}, {"kind": "link_by_bazel"}, {}])
 chain("local", [{}, {"tags": ["no-remote"]}, {}])
 step(name = "left", srcs = ["a.txt"], command = "echo b >$1")
 step(name = "right", srcs = ["b.txt"], command = "echo a >$1")
-step(name = "test_data")
-failing_test(name = "retried", srcs = ["test_data"], flaky = True)
+step(name = "data")
+failing_test(name = "retried", srcs = ["data"], flaky = True)
 "#;
 /// Prints the targets, and the longest chain from the log and from the node's records.
 const RECORD_BOTH: &str = r#"
@@ -151,18 +152,19 @@ fn a_recording_has_the_dependencies_of_the_build_whatever_the_files_contain() {
         ("build", "copied", "3 3"),
         ("build", "bare", "3 3"),
         ("build", "uncached", "2 2"),
+        ("build", "linked", "2 2"),
         ("build", "local", "2 1"),
         // Each writes the content of the other's source.
         ("build", "left right", "1 1"),
         ("test", "retried", "4 2"),
     ];
-    // Bazel's order of this log ignores runfiles.
+    // Bazel sorts this log by outputs, and does not see that the first action needs the second.
     let json = "bazel clean
-        bazel test retried --noremote_accept_cached --execution_log_json_file=$HOME/b.json || :
+        bazel build linked --noremote_accept_cached --execution_log_json_file=$HOME/b.json
         echo json: $(chain --log ~/b.json)";
     let builds = rows.map(|(command, targets, _)| format!("both {command} {targets}\n")).concat();
     let output = shell.run_in_own_network(&format!("{SERVERS}{RECORD_BOTH}{builds}{json}"));
-    assert_contains(&output, &["json: 4\n"]);
+    assert_contains(&output, &["json: 2\n"]);
     for (_, targets, chains) in rows {
         assert_contains(&output, &[&format!("{targets}: {chains}\n")]);
     }

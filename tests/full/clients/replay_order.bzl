@@ -1,6 +1,10 @@
 """Chains of actions whose outputs can't be told apart by their contents."""
 
 def _step(ctx):
+    if ctx.attr.kind == "link_by_bazel":
+        link = ctx.actions.declare_file(ctx.label.name + ".out")
+        ctx.actions.symlink(output = link, target_file = ctx.files.srcs[0])
+        return DefaultInfo(files = depset([link]))
     out = getattr(ctx.actions, "declare_" + ctx.attr.kind)(ctx.label.name + ".out")
     ctx.actions.run_shell(
         inputs = ctx.files.srcs,
